@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.models import split_reference
-from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.plans import PROPOSED_CUT, DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
 from foglearn.client import Client
 from foglearn.job_polling import brief_status
@@ -62,10 +62,17 @@ def submit(
 
 def _submit_once(client: Client, stated_spec: dict[str, Any], spec: dict[str, Any], token: str) -> JobSubmitted:
     """Submit a completed job. A repetition finds the first job, even if the nodes now fill in other values."""
+    from foglearn.cut_measurement import measure_cut_module
     from foglearn.job_completion import completed_like
 
+    # Without the blocks, an automatic cut would have to wait for a node that can hold the whole model.
+    blocks = measure_cut_module(spec, ()) if spec["method"].get("cut") == "auto" else ()
     try:
-        return client.ask(SubmitJob(spec, token))
+        return client.ask(SubmitJob(spec, token, blocks or UNSET))
+    except Refused as refusal:
+        if str(refusal).endswith(PROPOSED_CUT) and (blocks := measure_cut_module(spec, ())):
+            client.ask(PlanJob(spec, blocks))  # its refusal names the chain too
+        raise
     except ConfigError as refusal:
         if match := TOKEN_IN_USE.search(str(refusal)):
             with suppress(ConfigError):
@@ -113,13 +120,13 @@ def plan(
 ) -> DryRun:
     """Ask the coordinator where a validated job would run now, without submitting it.
 
-    A module that the job cuts is measured here first, if it is a pretrained model or `allow_models` lets its code run.
+    The job's module is measured here first, if it is a pretrained model or `allow_models` lets its code run.
     """
     from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
 
     spec = prepare(client, spec, log)
     reply = client.ask(PlanJob(spec, measure_cut_module(spec, allow_models) or UNSET))
-    if reply.choice is None and (note := missing_measurement_note(spec)):
+    if not reply.memory_bytes and (note := missing_measurement_note(spec)):
         log(note)
     return reply
 

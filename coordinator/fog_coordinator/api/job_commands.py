@@ -34,6 +34,7 @@ from fog_coordinator.state.jobs.job_table import free_job_id
 from fog_learning.job.flower import without_added_strategy
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import job_spec
+from fog_learning.models import is_custom_model
 
 MAX_UNENDED_JOBS: Final = 1000
 """While this many jobs have not ended, new ones are refused."""
@@ -81,6 +82,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         )
     if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
+    plans.refuse_if_oversize(core, job_file, method, request.blocks or ())
     job = new_job(
         job_file,
         method,
@@ -91,6 +93,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         submitted_at=now,
     )
     job.files = files_for_workers
+    job.blocks = (request.blocks or ()) if method.segments and is_custom_model(job_file.model) else ()
     job.apply_job_file(job_file, method)
     # A job that starts from a registered model inherits its description of the inputs, its base weights, and the
     # differential privacy budget that was spent on it.

@@ -51,6 +51,7 @@ from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import format_list
 from fog_coordinator.alarms.consent import consent_warnings
 from fog_coordinator.api import plans
+from fog_coordinator.api.chains import chain_of
 from fog_coordinator.api.contributions import contribution_report
 from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
@@ -228,6 +229,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
         step_bytes=_if_readable(lambda: plans.step_bytes(job, entry.file, records)),  # the traffic of one training step
         plan=plans.plan_report(job, entry.history, round_usage),  # the predicted and the measured costs
+        chain=_if_readable(lambda: chain_of(core, job, entry.file, now)) or UNSET,
         limit=_if_readable(lambda: job_limit(entry, core.node_table) or UNSET) or UNSET,
         sources=source_infos(entry),  # for a model with inputs from several sources
         contributions=contribution_report(core, entry),  # each node's contribution to the model, if the job asks

@@ -32,6 +32,8 @@ from fog_common.wire.api.plans import (
 )
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.control.preflight_findings import BlockReport
+from fog_common.wire.text import format_list
+from fog_coordinator.api.chains import chain_of
 from fog_coordinator.api.round_limit import modelled_round
 from fog_coordinator.api.row_movement import row_node_profiles
 from fog_coordinator.api.usage import RoundSums
@@ -43,6 +45,7 @@ from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.placement.disk_space import disk_requirement
 from fog_coordinator.placement.eligible import TaskNeeds, constraints_of, eligible_nodes, occupied_nodes
+from fog_coordinator.placement.oversize import oversize_reason
 from fog_coordinator.placement.replica_costs import replica_cost
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
@@ -61,6 +64,7 @@ from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.core.method import Method
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.sections import JobFile, PlacementSection, job_spec
+from fog_learning.models import is_custom_model
 from fog_learning.protocols.rounds.local_steps import local_steps_of
 from fog_learning.validation.job_reader import resolve_method
 
@@ -84,7 +88,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     In the reply, `heads_with_data` warns if cluster heads (intermediate aggregators) would also train. `rows_stay` says
     why rows of training data may not move between some nodes, and `rows` has each node's costs for such rows.
     `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated. `automatic` means that the
-    job leaves the planner something to choose. `blocks` is what the client has measured of a module that the job cuts.
+    job leaves the planner something to choose. `blocks` is what the client has measured of the job's module.
 
     Raises:
         ConfigError: The job file is invalid.
@@ -93,8 +97,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     file, method = checked_job(core, spec)
     file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
-    is_cut_module = method.segments is not None and planner.needs_measurement(file)
-    blocks = (blocks or _blocks_of_earlier_job(core, file)) if is_cut_module else ()
+    blocks = (blocks or _blocks_of_earlier_job(core, file)) if is_custom_model(file.model) else ()
+    refuse_if_oversize(core, file, method, blocks)
     job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
     if job.reason:
         raise Refused(f"it could not run now: {job.reason}")
@@ -137,7 +141,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         codecs=codecs,
         limit=limit,
         notes=choice_notes(job),
-        memory_bytes=dict(job.memory_needs),
+        memory_bytes=job.memory_needs or planner.estimate_memory(file, method, blocks),
+        chain=chain_of(core, job, file),
         checkpoint_bytes=disk_requirement(job).checkpoint_bytes,
         waiting_bytes=disk_requirement(job).update_bytes,
         tree=explain_tree(job, file, core.node_table),
@@ -145,8 +150,28 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     )
 
 
+def refuse_if_oversize(core: Core, file: JobFile, method: Method, blocks: planner.BlockReports) -> None:
+    """Raise Refused if the model fits no node, and say what `cut: auto` would give."""
+    if (reason := oversize_reason(file, method, blocks, core.node_table)) is None:
+        return
+    # One block is what a node reports of a model that is not cut.
+    if len(blocks) > 1 or not is_custom_model(file.model):
+        try:
+            cut_file, cut_method = checked_job(core, job_spec(file) | {"method": {"name": "fcddt", "cut": "auto"}})
+            job = admission.dry_run(cut_file, cut_method, core.node_table, blocks=blocks)
+            if (chain := chain_of(core, job, cut_file)) is None:
+                raise ConfigError(job.reason)
+            reason += ", which gives " + ", ".join(
+                f"{part.span} on {format_list([each.node for each in part.nodes], 3)} ({part.memory_bytes / 1e6:.0f} MB)"
+                for part in chain.parts
+            )
+        except ConfigError as error:
+            reason += f" once this is mended: {error}"
+    raise Refused(reason)
+
+
 def _blocks_of_earlier_job(core: Core, file: JobFile) -> tuple[BlockReport, ...]:
-    """Return what a node has measured in the newest job that cut the same model in the same way, if there is one."""
+    """Return what a node has measured in the newest job with the same model and method, if there is one."""
     spec = job_spec(file)
     earlier_jobs = [
         job

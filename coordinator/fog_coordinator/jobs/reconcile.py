@@ -22,6 +22,7 @@ from fog_coordinator.jobs.replan import measured_memory_problems, replan
 from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import update_table
+from fog_coordinator.placement.oversize import oversize_reason
 from fog_coordinator.preflight.column_order import apply_file_order
 from fog_coordinator.preflight.consistency import fix_shared_facts, record_node_scales
 from fog_coordinator.preflight.flower import apply_flower_strategy, strategy_suffix
@@ -174,6 +175,8 @@ class Reconciler:
                 return True
             if problems := measured_memory_problems(job, entry.method, fleet_state.node_table):
                 return self._refuse_job(now, entry, problems)
+            if reason := oversize_reason(entry.file, entry.method, job.blocks, fleet_state.node_table):
+                return self._refuse_job(now, entry, [reason])
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
                 amendments = (

@@ -187,19 +187,19 @@ def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
     return {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
 
 
-def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
+def estimate_memory(file: JobFile, method: Method, block_reports: BlockReports = ()) -> dict[str, int]:
     """Estimate the bytes of each role's worker from the model copies that it holds (`Role.copies`).
 
     This is for methods that declare no costs. The result is {} if the model's size is not known here.
     """
     try:
-        spec = model_spec_of(file)
+        spec = model_spec_of(file, block_reports)
     except ConfigError:
         return {}
     torch_free_roles = method.light_roles(file)
     bytes_by_role = {}
     for role in method.roles:
-        if not role.copies or not spec.blocks:
+        if not role.copies or not spec.block_names:
             continue
         copies = role.large_copies(file, spec) if role.large_copies and large_model_bytes(file, spec) else role.copies
         has_data = role.bound == "slot"  # such a role has one task on the node of each slot

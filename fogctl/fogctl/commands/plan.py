@@ -19,6 +19,7 @@ from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sums import is_from_sums
 from fogctl.jobfile import NameOption, SetOption, add_working_directory_to_path, read_job_spec
 from fogctl.session import Session
+from fogctl.show.chain import chain_lines
 from fogctl.show.output import format_bytes, format_duration, format_step_time, format_table
 from fogctl.show.row_movement import planned_movement_lines
 
@@ -44,15 +45,13 @@ def plan(
     sets: SetOption = None,
     allow_model: Annotated[
         list[str] | None,
-        typer.Option(metavar="MODULE", help="Let this Python module's code run here, to measure a model that is cut."),
+        typer.Option(metavar="MODULE", help="Let this Python module's code run here, to measure the model."),
     ] = None,
 ) -> None:
     """Show where the coordinator would place a job's tasks now, without submitting it.
 
     The plan includes the predicted cost of a training step and the second-best placement.
     """
-    from fog_learning.core.registry import method_of
-    from fog_learning.validation.job_reader import job_from
     from foglearn import submission
 
     session.allow_plugin_methods()
@@ -61,12 +60,11 @@ def plan(
         add_working_directory_to_path()
     with session.client() as client:
         reply = submission.plan(client, spec, session.out.note, allow_model or ())
-    is_cut = method_of(job_from(spec)).segments is not None
-    lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}), is_cut=is_cut)
+    lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}))
     session.out.result(reply, [*lines, *(f"  {line}" for line in planned_movement_lines(spec, reply))])
 
 
-def _plan_lines(reply: DryRun, takes_steps: bool = True, is_cut: bool = False) -> Iterator[str]:
+def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
     """Yield the lines to print.
 
     `reply.choice` is the best placement with its predicted costs. `reply.automatic` says that the job lets the
@@ -92,7 +90,9 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True, is_cut: bool = False) -
         unnamed_count = refusal.count - len(refusal.receivers)
         others = f" and {unnamed_count} more" if unnamed_count > 0 else ""
         yield f"  samples of {refusal.sender} do not go to {', '.join(refusal.receivers)}{others}: {refusal.why}"
-    if reply.memory_bytes and (reply.checkpoint_bytes or is_cut):
+    if reply.chain is not None:
+        yield from (f"  {line}" for line in chain_lines(reply.chain))
+    elif reply.memory_bytes:
         memory_texts = [f"{role} {memory_bytes / 1e6:.0f} MB" for role, memory_bytes in reply.memory_bytes.items()]
         yield f"  memory: {', '.join(memory_texts)}"
     if reply.checkpoint_bytes:  # known only for a large model

@@ -20,6 +20,7 @@ from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, P
 from fog_common.wire.text import mask_paths_and_numbers
 from fog_learning.job.sums import is_from_sums
 from fogctl.show.baselines import baseline_lines
+from fogctl.show.chain import chain_lines
 from fogctl.show.classes import class_metric_lines, detection_metric_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import SINGLE_PEER_NOTE, extra_learner_metrics
@@ -461,6 +462,8 @@ def job_status_lines(status: JobStatus, details: bool = True) -> Iterator[str]:
     if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status, details))
+    if details and status.chain:
+        yield from ("", *(f"  {line}" for line in chain_lines(status.chain)))
     if status.tasks:
         # A task is one instance of a role, such as trainer or server. The tier is the kind of its node, such as edge
         # or cloud, and the site is that node's local network.

@@ -20,7 +20,7 @@ from msgspec import UNSET, Struct, UnsetType
 from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
 from fog_common.wire.api.contributions import ContributionReport
-from fog_common.wire.api.plans import PlanReport, RoundLimit, RowMoveRefusal, StepBytes
+from fog_common.wire.api.plans import Chain, PlanReport, RoundLimit, RowMoveRefusal, StepBytes
 from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.api.row_movement import RowMovementReport
 from fog_common.wire.api.serving import ServingInfo
@@ -320,6 +320,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """
     plan: PlanReport | None
     """The predicted and the measured costs of the placement. It is null where the costs of the method are not known."""
+    chain: Chain | UnsetType = UNSET
+    """Only for a cut model whose blocks are known."""
     limit: RoundLimit | UnsetType = UNSET
     """Absent if no node stands out."""
     sources: tuple[SourceInfo, ...] = ()

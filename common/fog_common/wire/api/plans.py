@@ -7,11 +7,14 @@ network).
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
 from fog_common.wire.api.row_movement import RowNodeProfile
+
+PROPOSED_CUT: Final = "cut it with `method: {name: fcddt, cut: auto}`"
+"""The advice in the refusal of a model that fits no node."""
 
 
 class StepTimePart(Struct, frozen=True, kw_only=True):
@@ -151,6 +154,44 @@ class PlannedReplicas(Struct, frozen=True, kw_only=True):
     """If several tasks hold parts of the model, the holder of each. The figures then cover the whole job."""
 
 
+class ChainNode(Struct, frozen=True, omit_defaults=True):
+    """A node of a chain. Its figures are measured and cover all its tasks in the job. Unknown ones are absent."""
+
+    node: str
+    rss_bytes: float | None = None
+    busy_ratio: float | None = None
+    """The part of the job's time in which it has computed."""
+    sent_bytes: int | None = None
+    received_bytes: int | None = None
+    rtt_s: float | None = None
+    """Its round trip to the broker."""
+
+
+class ChainPart(Struct, frozen=True):
+    name: str
+    """The task, or the role of all tasks with data."""
+    blocks: tuple[str, ...]
+    memory_bytes: int
+    """The modelled need of a worker, or 0 if that is unknown."""
+    nodes: tuple[ChainNode, ...]
+
+    @property
+    def span(self) -> str:
+        return " to ".join(dict.fromkeys((self.blocks[0], self.blocks[-1])))
+
+
+class Chain(Struct, frozen=True):
+    """The parts of a cut model, in the order of the forward pass."""
+
+    parts: tuple[ChainPart, ...]
+    text: str
+    """A sentence on the codec at the cuts and on the micro-batches."""
+    wire: str
+    micro_batches: int
+    mixing_layer: str
+    """A layer that mixes the rows of a batch in training, so that batches stay whole, or ''."""
+
+
 class DryRun(Struct, frozen=True, kw_only=True):
     """The plan that the coordinator would choose for a job now.
 
@@ -199,6 +240,8 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """With `topology: auto`: sentences that explain the aggregation tree."""
     replicas: PlannedReplicas | None = None
     """Null unless the method is `fcddt`, or another whose root holds all weights of a cut model."""
+    chain: Chain | None = None
+    """Null unless the model is cut, and its blocks are known."""
     limit: RoundLimit | None = None
     """Null if no node stands out."""
     notes: tuple[str, ...] = ()

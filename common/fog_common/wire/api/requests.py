@@ -113,6 +113,8 @@ class SubmitJob(ApiRequest[JobSubmitted], frozen=True):
     """The contents of the job file."""
     token: str = ""
     """An idempotency key: the same token never submits a job twice. It defaults to the request's id."""
+    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """As in `PlanJob`."""
 
 
 class PlanJob(ApiRequest[DryRun], frozen=True):

@@ -60,6 +60,8 @@ SERVING_WORKER_BYTES: Final = 110_000_000
 """Memory of a worker with ONNX Runtime and an HTTP server instead of torch, without a model."""
 TRANSFORMERS_BYTES: Final = 300_000_000
 """What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
+FROZEN_COPIES: Final = 2
+"""A frozen weight is in the module, and among the initial weights."""
 ELEMENTWISE_FLOPS_PER_PARAMETER: Final = 8.0
 """The FLOPs per parameter of an operation that touches the weights once, such as an optimiser step or a mean.
 
@@ -209,7 +211,8 @@ def role_memory_bytes(
         head_bytes = int(value_bytes(job) * (spec.parameters * copies + activations))
         reader_bytes = reading_bytes(job) if trains or not torch_free else 0
         return (TORCH_FREE_WORKER_BYTES + head_bytes + reader_bytes) // 1000 * 1000 + TORCH_FREE_MARKER
-    memory_bytes = worker_memory_bytes(job, spec.parameters, activations, copies)
+    frozen = spec.parameters - spec.exchanged
+    memory_bytes = worker_memory_bytes(job, spec.exchanged, activations + min(copies, FROZEN_COPIES) * frozen, copies)
     pretrained = None if torch_free else pretrained_of(job.model)
     # `base` describes the pretrained weights. It is filled in when the job is submitted.
     if pretrained is not None and pretrained.base is not None:
@@ -244,4 +247,4 @@ def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: i
 
 def activation_count(spec: ModelSpec) -> int:
     """Return how many values one example's forward pass keeps for the backward pass."""
-    return sum(prod(facts.output_shape) for facts in spec.facts())
+    return sum(max(facts.kept_values, prod(facts.output_shape)) for facts in spec.facts())

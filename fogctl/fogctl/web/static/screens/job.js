@@ -6,6 +6,7 @@ import { byName, count, duration, errorBar, figure, hasEnded, joules, lineageTex
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
 import { Card, Heading, Table, empty, joined, meter, modelLink, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
+import { chainCard } from "./chain.js";
 import { JobLog, WorkerLog, readsWorkerLogs } from "./logs.js";
 import { Report, classesCard } from "./report.js";
 import { Serving, withRollout } from "./serving.js";
@@ -106,6 +107,7 @@ function training(status, report) {
       ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
       privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}, by this job`],
     ])}
+    ${status.chain && chainCard(status.chain)}
     ${placed(status)}
     ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
     ${!(report && status.detection_metrics) && classesCard(status)}`;
