@@ -29,10 +29,10 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
     may_run = is_pretrained(job.model) or is_factory_allowed(job.model.get("import", ""), allow_models)
     if not (is_custom_model(job.model) and may_run and find_spec("torch")):
         return ()
+    from fog_learning.models.module_costs import measure_as_one_block
     from fog_learning.training.backends.cut_checks import check_job_cuts, describe_cut_blocks
     from fog_learning.training.backends.device import Device
     from fog_learning.training.backends.models import Models
-    from fog_learning.training.backends.preflight import _describe_as_one_block as describe_as_one_block
 
     def unknown_shape(slot: int) -> tuple[Shape, int]:
         raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes")
@@ -47,7 +47,9 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
     except ConfigError:
         if is_cut:
             raise
-        return describe_as_one_block(module, models.spec.input_shape)
+        whole = measure_as_one_block(module, models.spec.input_shape)
+        frozen = sum(weight.numel() for weight in module.parameters() if not weight.requires_grad)
+        return (BlockReport(whole.name, whole.input_shape, whole.output_shape, whole.parameters, whole.flops, frozen),)
     if is_cut:
         check_job_cuts(job, models.cut_module.outline, module)
     return blocks

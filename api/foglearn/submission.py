@@ -70,8 +70,8 @@ def _submit_once(client: Client, stated_spec: dict[str, Any], spec: dict[str, An
     try:
         return client.ask(SubmitJob(spec, token, blocks or UNSET))
     except Refused as refusal:
-        if str(refusal).endswith(PROPOSED_CUT) and (blocks := measure_cut_module(spec, ())):
-            client.ask(PlanJob(spec, blocks))  # its refusal names the chain too
+        if str(refusal).endswith(PROPOSED_CUT):
+            client.ask(PlanJob(spec, measure_cut_module(spec, ()) or UNSET))  # its refusal names the chain too
         raise
     except ConfigError as refusal:
         if match := TOKEN_IN_USE.search(str(refusal)):

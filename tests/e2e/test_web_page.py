@@ -436,3 +436,20 @@ def test_a_job_shows_what_each_node_has_gained(browser, tmp_path):
             expect(visitor.row("Each node's share", each["node"])).to_contain_text(f"{100 * each['share']:.0f} %")
         visitor.context.close()
     assert visitor.errors == []
+
+
+@pytest.mark.slow
+def test_a_cut_job_shows_its_chain(browser, tmp_path):
+    (file := tmp_path / "job.yaml").write_text(
+        "name: cut\nmethod: {name: fcddt, cut: 2, round_steps: 4}\nmodel: {name: mlp, hidden: [8, 8, 8, 8, 8]}\n"
+        "data: {name: digits}\ntrain: {rounds: 2}\n"
+    )
+    with started("sim", file, "--nodes", 12, "--ui") as run, signed_in(browser, run["ui_link"]) as visitor:
+        visitor.open("jobs/cut")
+        parts = visitor.card("Chain").get_by_role("listitem")
+        expect(parts).to_have_text([re.compile("front × 12.*fc1 to fc2"), re.compile("trunk.*fc3 to head")])
+        expect(parts.last).to_contain_text(re.compile(r"Busy\d+ %Bytes↑ [\d.]+ KiB ↓ [\d.]+ KiBLatency[\d.]+ ms"))
+        expect(parts.first.get_by_role("link")).to_have_count(2)
+        check_screen(visitor, "chain")
+        parts.first.get_by_role("button", name="Show more").click()
+        expect(parts.first.get_by_role("link")).to_have_count(10)

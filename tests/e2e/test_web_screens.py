@@ -11,6 +11,7 @@ from fog_common.wire.api.attention import AttentionItem, AttentionList
 from fog_common.wire.api.baselines import Baseline, TrivialPrediction
 from fog_common.wire.api.class_metrics import ClassInfo, ClassMetrics
 from fog_common.wire.api.datasets import DatasetCopy, DatasetList, FleetDataset
+from fog_common.wire.api.plans import Chain, ChainNode, ChainPart
 from fog_common.wire.api.reports import ConfusedPair, ModelReport, NodeResult
 from fog_common.wire.api.requests import ReadAttention
 from fog_common.wire.data.contents import DatasetContents
@@ -367,3 +368,17 @@ def test_the_navigation_begins_with_the_first_steps_and_fits_a_phone(visitor):
     for path in ("jobs", "nodes/node-1", "audit", "submit"):
         visitor.open(path)
         check_screen(visitor, path.partition("/")[0])
+
+
+def test_a_long_chain_fits_a_phone_and_its_names_stay_text(visitor, api):
+    nodes = [ChainNode(f"pi-{number}", 4.8e8, number / 300, 5 << 20, 7 << 20, 0.004) for number in range(200)]
+    parts = [ChainPart("front", (MARKUP, "encoder.layer.0"), 5 * 10**8, tuple(nodes))]
+    parts += [ChainPart(f"stage-{at}", ("encoder.layer." * 5,), 5 * 10**8, (nodes[at],)) for at in range(4)]
+    parts.append(ChainPart("stage-4", ("head",), 0, (ChainNode(MARKUP),)))
+    show_job(visitor, api, chain=Chain(tuple(parts), f"whole batches, because {MARKUP} mixes", "float32", 1, MARKUP))
+    front, *_, last = (visitor.card("Chain").get_by_role("listitem").nth(at) for at in range(6))
+    expect(front.get_by_role("link")).to_have_text(["pi-199", "pi-198"])
+    expect(front).to_contain_text(f"{MARKUP} to encoder.layer.0")
+    expect(front).to_contain_text("Memory480 MBBusy66 %Bytes↑ 5.0 MiB ↓ 7.0 MiBLatency4.0 ms")
+    expect(last.get_by_role("link")).to_have_text(MARKUP)
+    check_screen(visitor, "long-chain")

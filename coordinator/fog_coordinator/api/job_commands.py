@@ -25,6 +25,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.jobs.pacing import stated_spec
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
+from fog_coordinator.placement.oversize import oversize_reason
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_serving_job
@@ -82,7 +83,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         )
     if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
-    plans.refuse_if_oversize(core, job_file, method, request.blocks or ())
+    if reason := oversize_reason(job_file, method, (), core.node_table):
+        raise Refused(reason)
     job = new_job(
         job_file,
         method,

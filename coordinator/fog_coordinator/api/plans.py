@@ -98,7 +98,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
     blocks = (blocks or _blocks_of_earlier_job(core, file)) if is_custom_model(file.model) else ()
-    refuse_if_oversize(core, file, method, blocks)
+    if reason := oversize_reason(file, method, blocks, core.node_table):
+        raise Refused(reason + _proposed_chain(core, file, blocks))
     job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
     if job.reason:
         raise Refused(f"it could not run now: {job.reason}")
@@ -150,24 +151,21 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     )
 
 
-def refuse_if_oversize(core: Core, file: JobFile, method: Method, blocks: planner.BlockReports) -> None:
-    """Raise Refused if the model fits no node, and say what `cut: auto` would give."""
-    if (reason := oversize_reason(file, method, blocks, core.node_table)) is None:
-        return
-    # One block is what a node reports of a model that is not cut.
-    if len(blocks) > 1 or not is_custom_model(file.model):
-        try:
-            cut_file, cut_method = checked_job(core, job_spec(file) | {"method": {"name": "fcddt", "cut": "auto"}})
-            job = admission.dry_run(cut_file, cut_method, core.node_table, blocks=blocks)
-            if (chain := chain_of(core, job, cut_file)) is None:
-                raise ConfigError(job.reason)
-            reason += ", which gives " + ", ".join(
-                f"{part.span} on {format_list([each.node for each in part.nodes], 3)} ({part.memory_bytes / 1e6:.0f} MB)"
-                for part in chain.parts
-            )
-        except ConfigError as error:
-            reason += f" once this is mended: {error}"
-    raise Refused(reason)
+def _proposed_chain(core: Core, file: JobFile, blocks: tuple[BlockReport, ...]) -> str:
+    """Say what `cut: auto` would give, as the end of a sentence that proposes it."""
+    if is_custom_model(file.model) and len(blocks) < 2:  # a node reports a model that is not cut as one block
+        return ""
+    try:
+        file, method = checked_job(core, job_spec(file) | {"method": {"name": "fcddt", "cut": "auto"}})
+    except ConfigError as error:
+        return f", after mending this: {error}"
+    job = admission.dry_run(file, method, core.node_table, blocks=blocks)
+    if (chain := chain_of(core, job, file)) is None:
+        return f", though no chain fits now: {job.reason}"
+    return ", which gives " + ", ".join(
+        f"{part.span} on {format_list([each.node for each in part.nodes], 3)} ({part.memory_bytes / 1e6:.0f} MB)"
+        for part in chain.parts
+    )
 
 
 def _blocks_of_earlier_job(core: Core, file: JobFile) -> tuple[BlockReport, ...]:

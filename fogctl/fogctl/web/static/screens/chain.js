@@ -20,7 +20,7 @@ function Part({ name, blocks, memory_bytes: planned, nodes }) {
     <li>
       <b>${name}${nodes.length > 1 && ` × ${nodes.length}`}</b>
       <p title=${blocks.join(", ")}>${[...new Set([blocks[0], blocks.at(-1)])].join(" to ")}</p>
-      <p class="muted">${count(blocks.length, "block")}, ${megabytes(planned)} planned</p>
+      <p class="muted">${count(blocks.length, "block")}${planned > 0 && `, ${megabytes(planned)} planned`}</p>
       ${shown.map((each) => facts(figures(each)))}
       ${nodes.length > limit && html`<button onClick=${() => setLimit(limit * 5)}>Show more</button>`}
     </li>`;
