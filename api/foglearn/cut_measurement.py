@@ -6,6 +6,7 @@ Otherwise the node of the job's root measures it, before the job starts.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
@@ -16,7 +17,7 @@ from fog_common.wire.control.preflight_findings import BlockReport
 from fog_learning.core.registry import method_of
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models import Shape, is_custom_model, is_factory_allowed
-from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.job_reader import job_from, missing_shape_keys
 
 
 def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tuple[BlockReport, ...]:
@@ -27,9 +28,10 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
     """
     job = job_from(spec)
     may_run = is_pretrained(job.model) or is_factory_allowed(job.model.get("import", ""), allow_models)
-    if not (is_custom_model(job.model) and may_run and find_spec("torch")):
+    if not (is_custom_model(job.model) and may_run and find_spec("torch")) or missing_shape_keys(job):
         return ()
     from fog_learning.models.module_costs import measure_as_one_block
+    from fog_learning.models.module_cuts import CutTrial
     from fog_learning.training.backends.cut_checks import check_job_cuts, describe_cut_blocks
     from fog_learning.training.backends.device import Device
     from fog_learning.training.backends.models import Models
@@ -41,17 +43,20 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
     is_cut = method_of(job).segments is not None
     cut_job = job if is_cut else replace(job, method={"name": "fcddt", "cut": "auto"})
     models = Models(cut_job, Device(job, "cpu"), unknown_shape, allow_models)
-    module = models.build_module()
     try:
-        blocks = describe_cut_blocks(module, models.cut_module.outline)
-    except ConfigError:
+        outline, module = models.cut_module.outline, models.build_stand_in()
+        blocks = describe_cut_blocks(module, outline)
+    except Exception:  # whatever keeps a module from being cut does not concern the other methods
         if is_cut:
             raise
-        whole = measure_as_one_block(module, models.spec.input_shape)
+        module = models.build_module()
         frozen = sum(weight.numel() for weight in module.parameters() if not weight.requires_grad)
-        return (BlockReport(whole.name, whole.input_shape, whole.output_shape, whole.parameters, whole.flops, frozen),)
+        with suppress(Exception):  # nor does what torch raises when it counts
+            whole = measure_as_one_block(module, models.spec.input_shape)
+            return (BlockReport("all", whole.input_shape, whole.output_shape, whole.parameters, whole.flops, frozen),)
+        return ()
     if is_cut:
-        check_job_cuts(job, models.cut_module.outline, module)
+        check_job_cuts(job, outline, CutTrial(module, outline))
     return blocks
 
 
@@ -61,6 +66,8 @@ def missing_measurement_note(spec: dict[str, Any]) -> str:
     if not is_custom_model(job.model):
         return ""
     note = "the memory of each role is checked when the job starts, after a node has measured the model"
+    if keys := missing_shape_keys(job):
+        return f"{note}; to see it now, set {' and '.join(keys)}"
     if "import" not in job.model:
         return note
     module = job.model["import"].partition(":")[0]

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from math import prod
 from typing import Any, Final
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, FogError
 from fog_common.ids import TIERS
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.requests import ListNodes
@@ -100,6 +101,15 @@ class JobCompleter:
             self._log_once(f"filled in from {job.data.name} on {source}: {_describe(changes, class_names)}")
         return job_spec(completed)
 
+    def with_shape(self, spec: dict[str, Any]) -> dict[str, Any]:
+        """Add the model's shape if the nodes tell it. A job may run without, but its costs would not be known."""
+        with suppress(FogError):
+            keys = missing_shape_keys(job := job_from(spec)) if self._nodes else []
+            if keys and (nodes := self._data_nodes(job, self._nodes or ())):
+                changes, _ = _shape_changes(job, keys, self._outlines_of(job, nodes, SHORT_READ_TIMEOUT_S))
+                return job_spec(_with_changes(spec, changes))
+        return spec
+
     def _data_nodes(self, job: JobFile, nodes: Sequence[NodeSummary]) -> list[NodeSummary]:
         """Return the nodes that the job selects and that have its data set. Offline ones count if no other does."""
         name = job.data.name
@@ -185,9 +195,12 @@ class JobCompleter:
             self._log(text)
 
 
-def complete_job(client: Client, spec: dict[str, Any], log: Log = lambda text: None) -> dict[str, Any]:
+def complete_job(
+    client: Client, spec: dict[str, Any], log: Log = lambda text: None, needs_shape: bool = False
+) -> dict[str, Any]:
     """Complete one validated job, as `JobCompleter.complete` does."""
-    return JobCompleter(client, log).complete(spec)
+    spec = (completer := JobCompleter(client, log)).complete(spec)
+    return completer.with_shape(spec) if needs_shape else spec
 
 
 def complete_from_this_machine(

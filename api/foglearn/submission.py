@@ -50,7 +50,7 @@ def submit(
     `complete_job` and of `ship_projects`, which uploads the code.
     """
     stated_spec = spec
-    spec = prepare(client, stated_spec, log or print_note, push=True)
+    spec = prepare(client, stated_spec, log or print_note, push=True, needs_shape=_is_cut_automatic(spec))
     shipped_spec = ship_projects(client, spec, key, unsigned, log or warnings.warn)
     submitted = _submit_once(client, stated_spec, shipped_spec, token or secrets.token_hex(16))
     if submitted.note:
@@ -66,12 +66,12 @@ def _submit_once(client: Client, stated_spec: dict[str, Any], spec: dict[str, An
     from foglearn.job_completion import completed_like
 
     # Without the blocks, an automatic cut would have to wait for a node that can hold the whole model.
-    blocks = measure_cut_module(spec, ()) if spec["method"].get("cut") == "auto" else ()
+    blocks = measure_cut_module(spec, ()) if _is_cut_automatic(spec) else ()
     try:
         return client.ask(SubmitJob(spec, token, blocks or UNSET))
     except Refused as refusal:
         if str(refusal).endswith(PROPOSED_CUT):
-            client.ask(PlanJob(spec, measure_cut_module(spec, ()) or UNSET))  # its refusal names the chain too
+            plan(client, stated_spec)  # its refusal names the chain too
         raise
     except ConfigError as refusal:
         if match := TOKEN_IN_USE.search(str(refusal)):
@@ -81,12 +81,18 @@ def _submit_once(client: Client, stated_spec: dict[str, Any], spec: dict[str, An
         raise
 
 
-def prepare(client: Client, spec: dict[str, Any], log: Log, push: bool = False) -> dict[str, Any]:
+def _is_cut_automatic(spec: dict[str, Any]) -> bool:
+    return bool(spec["method"].get("cut") == "auto")
+
+
+def prepare(
+    client: Client, spec: dict[str, Any], log: Log, push: bool = False, needs_shape: bool = False
+) -> dict[str, Any]:
     """Fill in what the nodes know, and then the pretrained base, so that a mistake shows before a slow download."""
     from foglearn.job_completion import complete_job
     from foglearn.pretrained import with_pretrained_base
 
-    return with_pretrained_base(complete_job(client, spec, log), client, push=push, log=log)
+    return with_pretrained_base(complete_job(client, spec, log, needs_shape), client, push=push, log=log)
 
 
 def print_note(text: str) -> None:
@@ -116,7 +122,11 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
 
 
 def plan(
-    client: Client, spec: dict[str, Any], log: Log = lambda text: None, allow_models: Sequence[str] = ()
+    client: Client,
+    spec: dict[str, Any],
+    log: Log = lambda text: None,
+    allow_models: Sequence[str] = (),
+    asks_for_shape: bool = True,
 ) -> DryRun:
     """Ask the coordinator where a validated job would run now, without submitting it.
 
@@ -124,7 +134,7 @@ def plan(
     """
     from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
 
-    spec = prepare(client, spec, log)
+    spec = prepare(client, spec, log, needs_shape=asks_for_shape)
     reply = client.ask(PlanJob(spec, measure_cut_module(spec, allow_models) or UNSET))
     if not reply.memory_bytes and (note := missing_measurement_note(spec)):
         log(note)

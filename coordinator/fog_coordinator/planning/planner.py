@@ -124,7 +124,6 @@ class PlacementPlan(Struct, frozen=True):
     messaging_s: AnyFloat = 0.0
     """The part of `seconds` that is the fixed overhead of messages."""
     micro_batches: NonNegativeInt = 1
-    micro_batches: NonNegativeInt = 1
 
 
 class PlanningResult(Struct, frozen=True):
@@ -484,7 +483,6 @@ class PlanSearch:
             messaging_s=messaging_s(option, self._profiles_by_role(assignment), self.links),
             micro_batches=option.cycle[0].parts,
             round_steps=option.round_steps,
-            micro_batches=max(phase.parts for phase in option.cycle),
             unmeasured=tuple(
                 f"{name}: {', '.join(node_profile.unmeasured_fields)}"
                 for name, node_profile in sorted(profiles_by_node.items())

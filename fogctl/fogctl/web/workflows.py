@@ -111,7 +111,7 @@ def check_job(context: OperationContext, arguments: JobText) -> JobCheck:
                 if source := _hub_model(spec):
                     waits = f"The job file is correct. It has no plan yet, since {source} is prepared when you submit."
                     return JobCheck(warnings=warnings, waits=waits)
-                return JobCheck(warnings=warnings, plan=submission.plan(client, spec))
+                return JobCheck(warnings=warnings, plan=submission.plan(client, spec, asks_for_shape=False))
             except Refused as error:
                 return JobCheck(warnings=warnings, waits=str(error))
         except ConfigError as error:

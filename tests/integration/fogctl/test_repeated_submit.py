@@ -13,7 +13,7 @@ from support.terminal import Terminal
 def test_a_token_finds_its_job_although_the_nodes_now_fill_in_other_values(monkeypatch):
     client = Terminal(monkeypatch, 200, LoopWorld(monkeypatch)).client
     filled_in = {"where": "federated"}
-    monkeypatch.setattr(job_completion, "complete_job", lambda client, job, log: {"evaluation": filled_in} | job)
+    monkeypatch.setattr(job_completion, "complete_job", lambda client, job, *_: {"evaluation": filled_in} | job)
     stated = {key: value for key, value in checked_spec(spec("pump")).items() if key != "evaluation"}
 
     first = submission.submit(client, stated, "once")
