@@ -33,7 +33,7 @@ def test_the_limit_holds_for_every_way_to_give_the_nodes():
 
 @pytest.mark.parametrize("options", LEVELS, ids=str)
 def test_a_model_that_fits_no_node_is_refused_with_its_memory(options):
-    with pytest.raises(ConfigError, match=r"trainer needs \d+ MB, largest free is 4295 MB.*; use a smaller model"):
+    with pytest.raises(ConfigError, match=r"trainer needs about \d+ MB, .* has 4295 MB; cut it with `method: "):
         foglearn.simulate(JOB, changes={"model.hidden": [45_000, 45_000]}, **options)
 
 
