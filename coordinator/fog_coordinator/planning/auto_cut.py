@@ -1,6 +1,6 @@
 """Chooses the cuts, their nodes and the codec of a job with `cut: auto`. It does no I/O.
 
-Every single cut is priced on every node that may run the root. A chain with stages is chosen only if no single cut
+Every single cut is priced on every node that may run the root. A list of cuts is chosen only if no single cut
 fits, or if it is clearly cheaper than all of them, because each further node is one more that can fail.
 """
 
@@ -126,8 +126,10 @@ class _CutSearch:
                 / (CLEARLY_CHEAPER if shares_node else 1.0)
             )
 
-        chains = (plan for plan in self._chains() if limit == inf or len(plan.node_by_task) > 1)
-        return [*sorted((plan for plan in chains if plan.objective_value < limit), key=price), *(usual or others)]
+        return [
+            *sorted((plan for plan in self._chains() if plan.objective_value < limit), key=price),
+            *(usual or others),
+        ]
 
     def _search(
         self, options: Sequence[Requirements], nodes: Sequence[NodeProfile], is_ordered: bool = False

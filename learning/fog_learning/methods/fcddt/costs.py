@@ -40,6 +40,7 @@ def traffic_per_step(
     """Return the bytes that one step sends. `batches` holds each node's B_i, and `value_bytes` is the dtype's size."""
     sums = BlockSums(spec)
     *cuts, end = cut_points(plan, spec.block_names)
+    plan = plan.with_sole_front(plan.allows_sole_front(len(batches), sums.blocks[cuts[0] - 1].is_tied))
     first_bytes, *stage_bytes, tail_bytes = (row_bytes(sums.width(cut), plan.wire, value_bytes) for cut in (*cuts, end))
     label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
     # The labels and the tail's inputs pass the trunk, and so travel twice if there are stages.
@@ -103,7 +104,7 @@ class CutCosts:
     """The `ChainCosts` of a job with `slots` nodes with data. Raises ConfigError if `auto` has no cut to choose."""
 
     def __init__(self, job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> None:
-        self.job, self.plan, self.sums = job, plan, BlockSums(spec)
+        self.job, self.plan, self.sums, self.slots = job, plan, BlockSums(spec), slots
         self.sample_size = None if job.participation is None else job.participation.sample_size(slots)
         self.fronts, self.batch, self.value_bytes = self.sample_size or slots, job.train.batch_size, value_bytes(job)
         self.evaluations = evaluation_phases(job, spec, "trunk", test_examples)
@@ -152,9 +153,14 @@ class CutCosts:
         return self.fronts * self.batch * row_bytes(self.sums.width(cut), self.plan.wire, self.value_bytes)
 
     def memory_bytes(self, part: int, parts_behind: int, first: int, end: int) -> int:
-        plan = replace(self.plan, cut=(1,) * (part + parts_behind))
+        plan = self._plan_with((first or end,) * (part + parts_behind))
         own_cuts = [cut for cut in (first, end) if 0 < cut < self.end]
         return self._memory_bytes(plan, part, self._micro_batches(plan, own_cuts), first, end)
+
+    def _plan_with(self, cut: int | tuple[int, ...]) -> Plan:
+        plan = replace(self.plan, cut=cut)
+        is_tied = isinstance(cut, tuple) and self.sums.blocks[cut[0] - 1].is_tied
+        return plan.with_sole_front(plan.allows_sole_front(self.slots, is_tied))
 
     def _micro_batches(self, plan: Plan, cuts: Sequence[int]) -> int:
         return 1 if self.mixes else plan.micro_batch_count(self.batch, self.fronts, max(map(self.sums.width, cuts)))
@@ -179,7 +185,7 @@ class CutCosts:
         return self.worker_bytes + int(self.value_bytes * values) + (self.root_bytes[plan.is_chain] if part == 1 else 0)
 
     def requirements(self, cut: int | tuple[int, ...]) -> Requirements:
-        plan, sums = replace(self.plan, cut=cut), self.sums
+        plan, sums = self._plan_with(cut), self.sums
         cuts = cut if isinstance(cut, tuple) else (cut,)
         spans = dict(zip(("front", "trunk", *plan.stage_tasks), pairwise((0, *cuts, self.end)), strict=True))
         count = self._micro_batches(plan, cuts)
@@ -192,7 +198,7 @@ class CutCosts:
             for sender, receiver in ((stage, "trunk"), ("trunk", stage))
             if sums.lent(*spans[stage])
         ]
-        syncs = self._syncs(sums.trained(0, cuts[0]) + sums.trained(self.end, None))
+        syncs = self._syncs(plan, sums.trained(0, cuts[0]) + sums.trained(self.end, None))
         updates = [
             Phase(name, deferred[name] + ELEMENTWISE_FLOPS_PER_PARAMETER * sums.trained(*span))
             for name, span in later_spans
@@ -255,15 +261,16 @@ class CutCosts:
         if not plan.is_front_frozen:
             yield Phase("front", BACKWARD_PASS_COST * flops["front"])
 
-    def _syncs(self, parameters: int) -> list[Phase]:
+    def _syncs(self, plan: Plan, parameters: int) -> list[Phase]:
         """Return the phases in which the fronts' weights are updated."""
-        if self.plan.is_front_frozen:
+        if plan.is_front_frozen:
             return []
         flops, size = ELEMENTWISE_FLOPS_PER_PARAMETER * parameters, float(parameters * self.value_bytes)
-        often = 1.0 / self.plan.sync_every
+        often = 1.0 / plan.sync_every
+        copies = 1 if plan.sync_every == self.plan.sync_every else state_copies(self.job)  # of a sole front
         return [
-            *([Phase("front", flops, 0.0)] if self.plan.takes_local_steps else []),
-            Phase("front", 0.0, 0.0, "trunk", size, often=often),
+            *([Phase("front", flops, 0.0)] if plan.takes_local_steps else []),
+            Phase("front", 0.0, 0.0, "trunk", copies * size, often=often),
             Phase("trunk", flops * self.fronts, 1.0, "front", size, cast=self.sample_size is None, often=often),
         ]
 
