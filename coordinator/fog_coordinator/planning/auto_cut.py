@@ -64,7 +64,13 @@ def best_cuts(
         search = _CutSearch(file, roster, candidates, blocks, permissions)
     except ConfigError as error:
         return PlanningResult(reason=str(error))
-    if not (plans := search.plans()):
+    data_nodes = {node.node for node in roster}
+    plans = []
+    if permissions.usual_root not in ("", *data_nodes):  # as by rank, the nodes with data come last
+        without_data = [node for node in candidates if node.node not in data_nodes]
+        if plans := _CutSearch(file, roster, without_data, blocks, permissions).plans():
+            candidates = without_data
+    if not (plans := plans or search.plans()):
         return PlanningResult(reason=search.describe_shortage())
     exact = plans[0]
     rates = (node.effective_facts.bandwidth_bytes_s for node in (*roster, *candidates))  # only the measured ones
