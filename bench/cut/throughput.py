@@ -105,7 +105,7 @@ class LinkedFleet(LocalFleet):
         return False
 
     def start_agent(self, node: str, **options: Any) -> None:
-        over_link = {} if node == CLOUD_NODE else {"broker": {"host": SERVER_ADDRESS, "port": PORT}}
+        over_link = {} if node == CLOUD_NODE else {"broker": {"host": SERVER_ADDRESS, "port": PORT, "insecure": True}}
         super().start_agent(node, **over_link, **options)
 
     def spawn(self, name: str, command: list[str], stdin: int = subprocess.DEVNULL) -> None:
