@@ -211,7 +211,7 @@ def complete_from_this_machine(
         return spec
     job = job_from(spec)
     keys = missing_shape_keys(job)
-    if not (keys and job.data.local and nodes_can_complete(job)):
+    if not (keys and (job.data.local or method_of(job).is_chain) and nodes_can_complete(job)):
         return spec
     from fog_learning.data.stats.outline import outline_examples  # needs numpy
 

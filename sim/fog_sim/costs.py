@@ -19,6 +19,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import Inputs
+from fog_coordinator.planning.planner import BlockReports, model_spec_of
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, TRAINING_STEP_COST, value_bytes
 from fog_learning.core.costs.sums import sums_steps
@@ -66,6 +67,12 @@ class OpCosts(Struct, frozen=True):
     """The number of training examples of each slot's Learner."""
     follows_shares: bool = False
     """Whether the Learner trains on smaller batches if it is told to."""
+
+    def with_measured_blocks(self, job: JobFile, blocks: BlockReports) -> OpCosts:
+        """Return the costs of a custom module's parts, which are known once the preflight has measured its blocks."""
+        if not blocks or self.spec is None or self.method.segments is None or self.method.segments.costs is None:
+            return self
+        return model_costs(job, model_spec_of(job, blocks), self.workload.test_examples, self.workload.slots)
 
     def node_round_cost(self, job: JobFile) -> NodeRoundCost:
         """Estimate a data node's round from the method's resource requirements (`demands`).

@@ -107,8 +107,8 @@ class SharedBackend:
     def __init__(self, job: JobFile, backend: Backend, costs: OpCosts) -> None:
         self.job = job
         self.backend = backend
-        self.costs = costs
         self.problems = hosting.preflight(job, backend)
+        self.costs = costs if self.problems else costs.with_measured_blocks(job, backend.blocks)
         self._view = 0
         """The view (the version of the placement) whose slots the backend currently has."""
 

@@ -227,9 +227,9 @@ class Segments(Struct, frozen=True):
 
     def flops(self, job: JobFile, plan: Struct, spec: ModelSpec, slots: int) -> tuple[float, ...]:
         """Return the FLOPs of one example's forward pass through each segment, or () if the blocks are unknown."""
-        if not spec.blocks:
+        if not spec.block_names:
             return ()
-        bounds = (0, *self.cut(plan, spec.block_names), len(spec.blocks))
+        bounds = (0, *self.cut(plan, spec.block_names), len(spec.block_names))
         block_flops = [block.flops for block in spec.facts()]
         front, second, *later_segments = (float(sum(block_flops[first:end])) for first, end in pairwise(bounds))
         branch_flops, junction_flops = self.extra_flops(job, plan, spec, slots)

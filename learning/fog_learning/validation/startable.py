@@ -53,12 +53,6 @@ def check_startable(job: JobFile) -> None:
         _check_sources(job, method)
     if is_custom_model(job.model):
         return
-    # `segments` is set for split learning, which cuts the model into parts that run on different nodes.
-    if spec is None and method.segments is not None and method.segments.is_cut_automatic(job):
-        raise ConfigError(
-            f"method.{method.segments.key}: auto needs the shape of {job.data.name}; "
-            "set model.input_shape and model.classes"
-        )
     effective_spec = spec or placeholder_spec(job.model)
     weighted_blocks = tuple(dict.fromkeys(name.partition(".")[0] for name in effective_spec.parameter_shapes()))
     if method.segments is None:

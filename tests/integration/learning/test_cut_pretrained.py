@@ -122,6 +122,13 @@ def test_a_front_that_was_copied_from_another_job_is_not_used(home, method, is_k
     assert (front_of(pin_versions(file, method_of(file), NoModels())[0].model) is not None) == is_kept
 
 
+@pytest.mark.parametrize(("cut", "has_onnx_front"), [([1, 2], True), ("auto", False)])
+def test_a_chain_has_a_front_in_onnx_only_if_its_cuts_are_named(home, cut, has_onnx_front):
+    spec = job(home / "bert", backward="frozen_front", cut=cut)
+    assert (front_of(job_from(with_pretrained_base(spec, A_FLEET)).model) is not None) == has_onnx_front
+    assert foglearn.simulate(spec, nodes=2).status.state == "finished"
+
+
 def test_a_wrong_cut_is_refused_before_the_job_is_submitted(home):
     with pytest.raises(ConfigError, match=r"has no block 'middle'; it has backbone\.model\.embeddings, "):
         with_pretrained_base(job(home / "vit", cut="middle", backward="frozen_front"), A_FLEET)

@@ -41,7 +41,6 @@ WIDE = "model.hidden=[200000, 200000]"
         ("fedper", (FEDERATED, "model.hidden=[]", "data.name=own"), "method.head is the whole model"),
         ("fedavg", ("placement.roles.srver={}",), "placement.roles.srver: unknown role, did you mean 'server'"),
         ("gossip", ("placement.objective=energy",), "placement.objective: the costs of method gossip are not known"),
-        ("fcddt", ("method.cut=auto", "data.name=own"), "method.cut: auto needs the shape of own"),
         ("fedavg", ("data.name=diabetes", "loss=mse", "data.partition.kind=dirichlet"), "dirichlet needs classes"),
         (
             "fedavg",
