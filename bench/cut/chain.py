@@ -58,7 +58,7 @@ class Run:
 
 
 def job(name: str, model: dict[str, Any], cut: object = "auto") -> dict[str, Any]:
-    rounds = TIMED_ROUNDS + 3
+    rounds = TIMED_ROUNDS + 2
     return {
         "name": name,
         "method": {"name": "fcddt", "cut": cut, "round_steps": ROUND_STEPS},
@@ -131,7 +131,7 @@ def train(spec: dict[str, Any], examples: dict[str, Any]) -> Run:
 
         def after_round(number: int | None) -> JobStatus:
             """Follow the workers' peaks until this round has closed, or until the job has finished."""
-            while (status := handle.status()).state != "finished" and (number is None or status.round < number):
+            while (status := handle.status()).state != "finished" and (number is None or status.round <= number):
                 if status.state == "failed":
                     raise RuntimeError(status.why)
                 for task in status.tasks:

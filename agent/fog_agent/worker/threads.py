@@ -98,7 +98,7 @@ from fog_common.runtime.host.host import Host
 from fog_common.runtime.personalised_models import KEEP_MODEL_OP
 from fog_common.runtime.serving_events import RequestReceived, Respond, ServedVersions
 from fog_common.system import child_process
-from fog_common.system.heap import keep_freed_memory, release_spare_buffer, return_freed_memory
+from fog_common.system.heap import keep_freed_memory, release_library_pages, release_spare_buffer, return_freed_memory
 from fog_common.system.inbox import get_within
 from fog_common.system.logs import log_to_stderr
 from fog_common.system.memory import available_bytes, set_memory_limit
@@ -111,7 +111,7 @@ from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.serving.alarms import SignedSettings
 from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
-from fog_learning.core.registry import METHODS, plan_of
+from fog_learning.core.registry import METHODS, method_of, plan_of
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_learning.training.throttling import TrainingThrottle
 from fog_learning.validation.job_reader import job_from
@@ -153,6 +153,7 @@ def measure_speed_gauges(
 
 log = logging.getLogger(__name__)
 
+TRIM_ABOVE_SHARE: Final = 0.85
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.
 
@@ -489,6 +490,8 @@ class Worker:
         job = job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
         local_roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
+        if method_of(job).segments is not None:
+            release_library_pages()
         if problems := hosting.preflight(job, backend, local_roles):
             return problems
         if job.privacy.is_enabled:
@@ -792,6 +795,10 @@ class Worker:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpErrored(compute, problem)
         finally:
+            # A part of a cut model is chosen to fill its node, which leaves no room for the gaps in its heap.
+            is_cut = method_of(prepared.job).segments is not None
+            if is_cut and child_process.resident_bytes(os.getpid()) > TRIM_ABOVE_SHARE * self._setup.memory_bytes > 0:
+                return_freed_memory()
             busy_s = clock() - started_at
             self._share.on_op_ended(compute.concurrent, busy_s)
         duty = self._setup.duty

@@ -6,6 +6,8 @@ It tunes glibc's malloc for small buffers, and keeps one large buffer as a spare
 from __future__ import annotations
 
 import ctypes
+import mmap
+import re
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -59,6 +61,17 @@ def return_freed_memory() -> None:
     """
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
+
+
+def release_library_pages() -> None:
+    """Unmap the unchanged pages of libraries, most of which only their import has needed. Do nothing without /proc.
+
+    They stay in the kernel's cache while there is room, and those that are still in use come back from there.
+    """
+    with suppress(OSError), open("/proc/self/smaps") as file:
+        mappings = re.findall(r"^(\w+)-(\w+) r-.p .*\.so[.\d]*\n(?:\w+:.*\n)*?Anonymous: +(\d+)", file.read(), re.M)
+        for start, end in ((int(start, 16), int(end, 16)) for start, end, changed in mappings if changed == "0"):
+            ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), mmap.MADV_DONTNEED)
 
 
 def allocate_recycled(size_bytes: int) -> memoryview:

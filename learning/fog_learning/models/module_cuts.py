@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import filterfalse, islice, pairwise
-from math import prod
+from math import inf, prod
 from typing import Final
 
 import torch
@@ -102,7 +102,9 @@ def _flow_problem(outline: ModuleOutline, flow: Flow, cut: int) -> str:
 class CutTrial:
     """Compares the segments of a module with the whole. It takes over `module`, which is of no use afterwards."""
 
-    def __init__(self, module: nn.Module, outline: ModuleOutline, compares_gradients: bool = True) -> None:
+    def __init__(self, module: nn.Module, outline: ModuleOutline, held_bytes: float = inf) -> None:
+        """`held_bytes` limits the activations that are held for comparing gradients. With 0, none are compared."""
+        self._held_bytes = held_bytes
         self._module = module
         self._outline = outline
         examples = probe_examples(module, outline.input_shape, 3)
@@ -124,7 +126,7 @@ class CutTrial:
         self._buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
         try:
             with as_if_compiling():
-                self._expected_gradients = self._gradients(module.train()) if compares_gradients else {}
+                self._expected_gradients = self._gradients(module.train()) if held_bytes else {}
         except RuntimeError as error:
             raise ConfigError(f"the module has no gradients: {error}") from None
         # In training, a segment is given its weights for one forward pass. It must not reach the module's own.
@@ -157,7 +159,7 @@ class CutTrial:
             if not _is_close(output, self._expected):
                 return "its parts give another result than the whole"
             train_parts = partial(self._run, [first, *others], training=True)
-            gradients = self._gradients(train_parts) if self._expected_gradients else {}
+            gradients = self._gradients(train_parts) if self._held_bytes else {}
         except Exception as error:  # a user's module may raise any exception
             return " ".join(str(error).split())[:200] or type(error).__name__
         noise = 1e-5 * max((float(gradient.norm()) for gradient in self._expected_gradients.values()), default=0)
@@ -180,7 +182,7 @@ class CutTrial:
                 output = _thinned(forward(self._union.clone()))
             return (output * torch.arange(output.numel()).reshape(output.shape).cos()).sum()
 
-        return gradient_digests(loss, self._weights)
+        return gradient_digests(loss, self._weights, self._held_bytes)
 
 
 def _thinned(output: Tensor) -> Tensor:

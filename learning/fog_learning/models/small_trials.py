@@ -9,15 +9,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Final
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from fog_learning.models.deferred_init import MIN_DEFERRED_BYTES
-
-HELD_ACTIVATION_BYTES: Final = 32 << 20
 
 
 def share_large_weights(module: nn.Module) -> None:
@@ -28,10 +25,10 @@ def share_large_weights(module: nn.Module) -> None:
             weight.data = first.setdefault((weight.shape, weight.dtype), weight.data)
 
 
-def gradient_digests(loss: Callable[[], Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def gradient_digests(loss: Callable[[], Tensor], weights: Mapping[str, Tensor], held_bytes: float) -> dict[str, Tensor]:
     """Return each weight's gradient, a large one as a fixed projection of its rows.
 
-    `loss` must compute the same each time, because it runs again for activations that were too many to hold.
+    `loss` must compute the same each time, because it runs again for the activations beyond `held_bytes`.
     """
     digests = {name: weight.new_zeros(()) for name, weight in weights.items()}
 
@@ -45,7 +42,7 @@ def gradient_digests(loss: Callable[[], Tensor], weights: Mapping[str, Tensor]) 
 
     hooks = [weight.register_post_accumulate_grad_hook(partial(digest, name)) for name, weight in weights.items()]
     try:
-        torch.autograd.backward(_Replay(loss).run(), inputs=list(weights.values()))
+        torch.autograd.backward(_Replay(loss, held_bytes).run(), inputs=list(weights.values()))
     finally:
         for hook in hooks:
             hook.remove()
@@ -59,8 +56,9 @@ class _PastSection(BaseException):
 class _Replay:
     """Divides what a forward pass saves for the backward pass into sections, and holds one of them at a time."""
 
-    def __init__(self, forward: Callable[[], Tensor]) -> None:
+    def __init__(self, forward: Callable[[], Tensor], held_bytes: float) -> None:
         self._forward = forward
+        self._held_bytes = held_bytes
         self._held: dict[int, tuple[Tensor, int]] = {}
         """The tensors of the section by number, each with its version when it was saved."""
 
@@ -70,7 +68,7 @@ class _Replay:
 
         def pack(tensor: Tensor) -> tuple[int, int]:
             nonlocal size_bytes, section
-            if size_bytes >= HELD_ACTIVATION_BYTES:
+            if size_bytes >= self._held_bytes:
                 if section == last_section:
                     raise _PastSection
                 size_bytes, section = 0, section + 1

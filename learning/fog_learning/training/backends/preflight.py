@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from typing import Final
 
 import torch
 from msgspec.structs import replace
@@ -44,6 +45,8 @@ from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, method_problems
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.validation.job_reader import missing_shape_reason
+
+TRIAL_ACTIVATION_BYTES: Final = 32 << 20
 
 
 def check_module_on_zeros(
@@ -317,7 +320,10 @@ def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, runs_
         with suppress(Exception):  # whatever torch raises when it counts does not stop the job
             findings.blocks = describe_cut_blocks(module, cut_module.outline)
         check_job_cuts(
-            job, cut_module.outline, CutTrial(module, cut_module.outline, not is_trusted), backend.roster_size
+            job,
+            cut_module.outline,
+            CutTrial(module, cut_module.outline, 0 if is_trusted else TRIAL_ACTIVATION_BYTES),
+            backend.roster_size,
         )
         findings.warnings = cut_warnings(job, cut_module.outline)
     if runs_root or not method_of(job).branches:  # the layout of a joint model takes all of its parts

@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import nn
 
-from fog_learning.models import small_trials
 from fog_learning.models.small_trials import gradient_digests, share_large_weights
 
 
@@ -18,8 +17,7 @@ def test_a_stack_of_layers_takes_the_memory_of_one():
 
 
 @pytest.mark.parametrize("held_bytes", [1, 5000, 1 << 30])
-def test_gradients_are_the_same_however_little_is_held(monkeypatch, held_bytes):
-    monkeypatch.setattr(small_trials, "HELD_ACTIVATION_BYTES", held_bytes)
+def test_gradients_are_the_same_however_little_is_held(held_bytes):
     layers = nn.Linear(8, 256), nn.BatchNorm1d(256), nn.ReLU(inplace=True), nn.Dropout(), nn.Linear(256, 256)
     module, x, passes = nn.Sequential(*layers), torch.randn(3, 8), []
 
@@ -28,7 +26,7 @@ def test_gradients_are_the_same_however_little_is_held(monkeypatch, held_bytes):
         return module(x).square().sum()
 
     weights = dict(module.named_parameters())
-    digests = gradient_digests(loss, weights)
+    digests = gradient_digests(loss, weights, held_bytes)
     assert (len(passes) == 1) == (held_bytes == 1 << 30)
     assert all(weight.grad is None for weight in weights.values())
     expected = dict(zip(weights, torch.autograd.grad(loss(), list(weights.values())), strict=True))
@@ -39,4 +37,4 @@ def test_gradients_are_the_same_however_little_is_held(monkeypatch, held_bytes):
 def test_a_saved_tensor_that_forward_overwrites_is_an_error():
     weight = nn.Parameter(torch.ones(2))
     with pytest.raises(RuntimeError, match="inplace operation"):
-        gradient_digests(lambda: weight.exp().add_(1).sum(), {"weight": weight})
+        gradient_digests(lambda: weight.exp().add_(1).sum(), {"weight": weight}, 1)
