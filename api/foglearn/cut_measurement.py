@@ -5,7 +5,7 @@ Otherwise the node of the job's root measures it, before the job starts.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
@@ -20,7 +20,9 @@ from fog_learning.models import Shape, is_custom_model, is_factory_allowed
 from fog_learning.validation.job_reader import job_from, missing_shape_keys
 
 
-def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tuple[BlockReport, ...]:
+def measure_cut_module(
+    spec: dict[str, Any], allow_models: Sequence[str], count_fronts: Callable[[], int] = lambda: 1
+) -> tuple[BlockReport, ...]:
     """Return the blocks of the job's module, or () if it has none or that cannot run here.
 
     Raises:
@@ -56,7 +58,7 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
             return (BlockReport("all", whole.input_shape, whole.output_shape, whole.parameters, whole.flops, frozen),)
         return ()
     if is_cut:
-        check_job_cuts(job, outline, CutTrial(module, outline))
+        check_job_cuts(job, outline, CutTrial(module, outline), count_fronts() if any(outline.mixing) else 1)
     return blocks
 
 

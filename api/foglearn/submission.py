@@ -135,7 +135,10 @@ def plan(
     from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
 
     spec = prepare(client, spec, log, needs_shape=asks_for_shape)
-    reply = client.ask(PlanJob(spec, measure_cut_module(spec, allow_models) or UNSET))
+    blocks = measure_cut_module(
+        spec, allow_models, lambda: sum(task.role == "front" for task in client.ask(PlanJob(spec)).tasks)
+    )
+    reply = client.ask(PlanJob(spec, blocks or UNSET))
     if not reply.memory_bytes and (note := missing_measurement_note(spec)):
         log(note)
     return reply

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from fog_common.errors import ConfigError
 from fog_learning.job.sections import Data, Evaluation, JobFile, Nodes, Train
 from fog_learning.training.backends.torch import TorchBackend
+from foglearn.cut_measurement import measure_cut_module
 from support import public_networks
 from support.inline import InlineRun
 
@@ -154,3 +158,29 @@ def test_a_refusal_says_what_to_change(model, method, options, problem, paths):
 
 def test_batch_norm_is_accepted_in_a_front_that_stays_alone(paths):
     assert backend_for("unet", {"cut": 1}, paths, local=True, nodes=Nodes(count=1)).preflight() == []
+
+
+def test_a_plan_refuses_batch_norm_if_the_fleet_would_give_the_job_several_fronts():
+    model = {"import": "support.public_networks:MobileNetV2", "arguments": {"num_classes": 10}}
+    spec = {"name": "cut", "method": {"name": "fcddt", "cut": 1}, "model": model, "data": {"name": "digits"}}
+    measure = partial(measure_cut_module, spec, ["support.public_networks"])
+    assert [block.mixing for block in measure(lambda: 1)] == ["features.0.1", ""]
+    with pytest.raises(ConfigError, match=r"features\.0\.1 mixes the rows"):
+        measure(lambda: 2)
+
+
+@pytest.mark.parametrize(
+    ("model", "cut", "task"), [("gpt", [2, 4, 6], "stage-1"), ("gpt", [2, 4], "trunk"), ("unet", [1, 3], "stage")]
+)
+def test_tied_weights_and_statistics_stay_exact_after_a_restart(model, cut, task, paths):
+    backend, restarts = backend_for(model, {"cut": cut}, paths), []
+
+    def restart_once(run, name, label):
+        if (name, label) == ("trunk", 1) and not restarts:
+            restarts.append(task)
+            run.rejoin(task)
+
+    run = InlineRun(backend.job, backend, 1, restart_once)
+    run.run()
+    assert restarts
+    assert largest_difference(run.weights(), trained_by_torch(model, backend)) < 1e-12
