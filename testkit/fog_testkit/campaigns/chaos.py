@@ -273,18 +273,19 @@ CHAINS: Final = tuple(
             },
             "evaluation": {"where": where, "keep_best": where == "federated"},
         },
-        (*flat_fleet(3), *(replace(CLOUD_2, name=f"cloud-{number}") for number in range(2, cuts + 2))),
+        (*flat_fleet(fronts), *(replace(CLOUD_2, name=f"cloud-{number}") for number in range(2, cuts + 2))),
         replace(STEPWISE_FLEET, node=NodeModel(op_overhead_s=0.04), cloud=NodeModel(op_overhead_s=0.04)),
         SplitTrainingOracle,
         (*NODE_FAULTS, *FLEET_FAULTS, "lose_disk", "lose_disk"),
-        slots=3,
+        slots=fronts,
         large=name != "small",
     )
-    for name, cuts, where, method in (
-        ("five", 5, "central", {}),
-        ("small", 2, "federated", {}),
-        ("u-shaped", 3, "federated", {"u_shaped": True}),
-        ("frozen", 4, "central", {"backward": "frozen_front"}),
+    for name, fronts, cuts, where, method in (
+        ("five", 3, 5, "central", {}),
+        ("small", 3, 2, "federated", {}),
+        ("u-shaped", 3, 3, "federated", {"u_shaped": True}),
+        ("frozen", 3, 4, "central", {"backward": "frozen_front"}),
+        ("one-front", 1, 2, "central", {}),
     )
 )
 """Chains of `fcddt`, with a node for each part and one to spare. All but the small one replicate only anchors."""

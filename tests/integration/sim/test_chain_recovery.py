@@ -33,11 +33,13 @@ METHODS: dict[str, dict[str, Any]] = {
 TASKS = {"split": ("junction", "segment-0", "segment-1"), "fcddt": ("trunk", "stage-0", "stage-1")}
 TRAINING_BYTES = ROUNDS * 2 * 3 * 2 * 64 * 160 * 8
 """Two steps a round, over three links in both directions."""
+FRONT_BYTES = ROUNDS * 2 * 65 * 160 * 8
+"""The weights of the front, to the trunk with their momentum in each round."""
 EACH_METHOD = pytest.mark.parametrize("method", METHODS)
 
 
 class Run:
-    """pi-1 has the data, three boards hold a part each, and one is idle. The state of 1.3 MB pays off in four rounds."""
+    """pi-1 has the data, three boards hold a part each, and one is idle. The state of 1.3 MB pays off in a few rounds."""
 
     def __init__(self, method: str, boards: int = 5, **sections: Any) -> None:
         link = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.001)
@@ -131,9 +133,9 @@ def test_the_idle_board_gets_replicas_within_a_quarter_of_the_traffic_as_the_pla
     (idle,) = run.idle
     labels = sorted({label for _, _, label in run.replicas})
     assert set(run.replicas) == {(idle, task, label) for task in run.tasks for label in labels}
+    size, share = {"split": (1.2, 24), "fcddt": (1.4, 22)}[method]  # a trunk also has the front's weights
     assert labels[2] - labels[1] == labels[1] - labels[0] == 4
-    assert 3 * sum(run.replicas.values()) <= TRAINING_BYTES
-    size, share = {"split": (1.2, 24), "fcddt": (1.4, 21)}[method]  # the trunk also has the front's weights
+    assert 3 * sum(run.replicas.values()) <= TRAINING_BYTES + (method == "fcddt") * FRONT_BYTES
     assert run.plan[0] == f"replicas: {size} MiB to {idle} every 4 rounds, {share} % of the job's traffic"
     assert run.plan[1].endswith("would cost up to 4 rounds")
 
@@ -229,7 +231,7 @@ def test_a_stopped_chain_delivers_the_newest_round_that_all_its_parts_have(is_st
     status = run.world.run("chain", 300.0)
     assert status["state"] == "finished", status["line"]
     rounds = len(status["history"])
-    assert rounds == 8 if is_stage_lost else rounds in (10, 11)
+    assert rounds in ((8,) if is_stage_lost else (10, 11))
     assert run.distance_from_plain_torch(rounds) < 1e-12
 
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import return_freed_memory
-from fog_learning.core.costs.segments import replica_copies
+from fog_learning.core.costs.segments import replica_copies, state_copies
 from fog_learning.core.costs.traffic import row_bytes
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.pretrained import is_pretrained
@@ -111,13 +111,14 @@ class Parts:
         pieces = plan.micro_batch_count(job.train.batch_size, max(1, self._backend.roster_size), max(cut_values))
         hops = [row_bytes(values, plan.wire, value_bytes) for values in cut_values]
         is_sole = plan.allows_sole_front(self._backend.roster_size, bool(self.tied_to_front))
-        front_bytes = 0.0 if plan.is_front_frozen or is_sole else size_bytes(self.owned[0]) / plan.sync_every
+        front_trips = state_copies(job) / plan.round_steps if is_sole else 2 / plan.sync_every
+        front_bytes = 0.0 if plan.is_front_frozen else front_trips * size_bytes(self.owned[0])
         return {
             "sole_front": float(is_sole),
             "pieces": 1.0 if models.mixing_layer else float(pieces),
             "state_bytes": replica_copies(job) * size_bytes(*self.owned),
             "row_bytes": 2 * sum(hops) - plan.is_front_frozen * hops[0],
-            "step_bytes": 2 * (front_bytes + size_bytes(*map(self.borrowed, range(2, self.last + 1)))),
+            "step_bytes": front_bytes + 2 * size_bytes(*map(self.borrowed, range(2, self.last + 1))),
             **{f"borrows{part}": 1.0 for part in range(1, self.last + 1) if self.borrowed(part)},
         }
 

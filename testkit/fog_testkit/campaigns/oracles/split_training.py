@@ -24,7 +24,7 @@ SLOT_BITS: Final = 8
 
 
 class SplitTrainingOracle(StandinBackend):
-    """Fronts must synchronise at every step. The last of several stages has tied weights.
+    """Several fronts must synchronise at every step. The last of several stages has tied weights.
 
     An accuracy is the evaluated model's number of steps divided by 1000. Weights are padded to `model_bytes`, and other
     values to 1/512 of that.
@@ -72,12 +72,13 @@ class SplitTrainingOracle(StandinBackend):
             return {f"{prefix}{slot}": [*state, pieces & 0xFF << SLOT_BITS * slot] for slot in slots}
 
         match op:
-            case "init" | "split_join" | "samples" | "trunk_lend":
-                name = {"samples": "samples", "trunk_lend": "loan"}.get(op, "weights")
+            case "init" | "split_join" | "samples" | "trunk_lend" | "split_mean":
+                name = {"samples": "samples", "trunk_lend": "loan", "split_mean": "local"}.get(op, "weights")
                 return {name: [*state, 0]}, {"examples": 10.0}
             case "split_init":
                 facts = {"pieces": self._pieces, f"borrows{self._last_part}": self._last_part > 2, "row_bytes": 1}
                 facts["state_bytes"] = max(self._model_bytes, 90)  # worth three rounds of three fronts
+                facts["sole_front"] = self.roster_size == 1 < self._round_steps
                 local = [ANY, ANY] if self._is_frozen else state
                 return {"local": [*local, 0], "trunk": [*state, 0]}, {name: float(n) for name, n in facts.items()}
             case "train_union":
@@ -105,14 +106,14 @@ class SplitTrainingOracle(StandinBackend):
             case "front_backward":
                 inputs["work"][2] += inputs["cut"][2]
                 return {"gradient": list(inputs["work"])} if index + 1 == self._pieces else {}, {}
-            case "split_apply" | "trunk_update":
-                trained = inputs["work"][2]
+            case "split_apply" | "trunk_update" | "front_step":
+                trained = inputs["work"][2] + (inputs["cut"][2] if op == "front_step" else 0)
                 if op == "split_apply":
                     trained = sum(value[2] for name, value in inputs.items() if name.startswith("gradient"))
                 if not trained or {*trained.to_bytes(self.roster_size)} - {0, (1 << self._pieces) - 1}:
                     self.violations.append(f"{op} of step {steps + 1} has the pieces {trained:x}")
                 weights = [steps + 1, hash((history, trained)) & 0xFFFFFFFF, 0]
-                return {"local" if op == "split_apply" else "trunk": weights, "opt": [0]}, {}
+                return {"trunk" if op == "trunk_update" else "local": weights, "opt": [0]}, {}
             case "trunk_evaluate":
                 return {"features": [*state, 0]}, {}
             case "front_evaluate" if params["batch"] < HELD_OUT_BATCHES:
