@@ -50,7 +50,7 @@ from fog_coordinator.placement.replica_costs import replica_cost
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.free_tasks import free_tasks
+from fog_coordinator.planning.free_tasks import free_tasks, with_settings
 from fog_coordinator.planning.planner import PlacementPlan
 from fog_coordinator.serving.lifecycle import check_serving_job
 from fog_coordinator.serving.segment_nodes import HelperPool
@@ -389,7 +389,7 @@ def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> floa
 def _predicted_traffic(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> TrafficEstimate | None:
     if not records or planner.needs_measurement(file):
         return None
-    planned_file = replace(file, method={**file.method, **job.planned_settings})
+    planned_file = with_settings(file, job.planned_settings)
     method, method_settings = resolve_method(planned_file)
     if method.traffic is None:
         return None

@@ -23,6 +23,7 @@ from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.text import format_list
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.codec_cost import planned_chooser, with_codecs
+from fog_coordinator.planning.free_tasks import with_settings
 from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.planning.tree_cost import round_work
 from fog_coordinator.state.jobs.job import Job
@@ -57,8 +58,7 @@ def modelled_round(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Roun
         phases = work.training, work.averaging
         option = Requirements(title="", cycle=tuple(replace(phase, bytes=work.model_bytes) for phase in phases))
     else:
-        options = planner.requirement_options(file, len(job.roster), job.blocks)
-        option = next((option for option in options if option.settings == job.plan.settings), options[0])
+        option = planner.requirement_options(with_settings(file, job.planned_settings), len(job.roster), job.blocks)[0]
     profiles = _profiles(node_table, {*job.roster, *(task.node for task in job.assignments)})
     roster = [profiles[node] for node in job.roster]
     codecs = {}
@@ -80,7 +80,8 @@ def _phase_work(job: Job, option: Requirements) -> Iterator[tuple[str, Phase, fl
     """Yield the parts of a round as (node, phase, how often the node computes it, messages on the node's link)."""
     nodes_by_role = defaultdict[str, set[str]](set)
     for task in job.assignments:
-        nodes_by_role[task.role].add(task.node)
+        for name in (task.role, task.task):
+            nodes_by_role[name].add(task.node)
     for phase in (*option.cycle, *option.beside, *option.round):
         times = phase.often * (1 if phase in option.round else option.cycles)
         senders, receivers = nodes_by_role[phase.role], nodes_by_role[phase.to]

@@ -47,8 +47,7 @@ class CutPermissions(Struct, frozen=True):
 
 def chooses_cuts(file: JobFile) -> bool:
     """Whether the job leaves its cuts to `best_cuts`."""
-    segments = method_of(file).segments
-    return segments is not None and segments.costs is not None and segments.is_cut_automatic(file)
+    return method_of(file).is_chain and planner.is_cut_automatic(file)
 
 
 def best_cuts(
@@ -76,12 +75,10 @@ def best_cuts(
     rates = (node.effective_facts.bandwidth_bytes_s for node in (*roster, *candidates))  # only the measured ones
     widest_bytes = max(map(search.costs.cut_bytes, search.costs.cuts))
     most_link_s = 2 * len(exact.node_by_task) * widest_bytes / min(filter(None, rates), default=inf)
-    if not search.codec or most_link_s < exact.seconds * (1 - 1 / MIN_CODEC_SPEEDUP):
-        return PlanningResult(tuple(plans[:2]))
-    lossy_plans = _CutSearch(with_settings(file, search.codec), roster, candidates, blocks, permissions).plans()
-    for lossy in lossy_plans[:1]:
-        if lossy.seconds * MIN_CODEC_SPEEDUP < exact.seconds and lossy.objective_value < exact.objective_value:
-            plans.insert(0, replace(lossy, settings={**lossy.settings, **search.codec}))
+    if (codec := search.costs.thin_link_settings) and most_link_s >= exact.seconds * (1 - 1 / MIN_CODEC_SPEEDUP):
+        for lossy in _CutSearch(with_settings(file, codec), roster, candidates, blocks, permissions).plans()[:1]:
+            if lossy.seconds * MIN_CODEC_SPEEDUP < exact.seconds and lossy.objective_value < exact.objective_value:
+                plans.insert(0, replace(lossy, settings=lossy.settings | codec))
     return PlanningResult(tuple(plans[:2]))
 
 
@@ -106,14 +103,13 @@ class _CutSearch:
     ) -> None:
         self.file, self.roster, self.permissions = file, roster, permissions
         self.placement = file.placement or PlacementSection()
-        self.method, settings = plan_of(file)
-        assert self.method.segments is not None and self.method.segments.costs is not None
+        method, settings = plan_of(file)
+        assert method.segments is not None and method.segments.costs is not None
         spec = planner.model_spec_of(file, blocks)
-        self.costs = self.method.segments.costs(file, settings, spec, len(roster), planner.count_test_examples(file))
-        self.codec = self.costs.thin_link_settings
+        self.costs = method.segments.costs(file, settings, spec, len(roster), planner.count_test_examples(file))
         allowed = dict(permissions.nodes_by_task)
-        self.roots = [node for node in candidates if node.node in allowed[self.method.root]]
-        del allowed[self.method.root]
+        roots = allowed.pop(method.root)
+        self.roots = [node for node in candidates if node.node in roots]
         self.stages = [node for node in candidates if any(node.node in names for names in allowed.values())]
 
     def plans(self) -> list[PlacementPlan]:
@@ -125,17 +121,10 @@ class _CutSearch:
 
         def price(plan: PlacementPlan) -> float:
             """A part that takes turns with a front on its node must be clearly better, and any part must gain a little."""
-            shares_node = not data_nodes.isdisjoint(plan.node_by_task.values())
-            return (
-                plan.objective_value
-                * STAGE_SURCHARGE ** len(plan.node_by_task)
-                / (CLEARLY_CHEAPER if shares_node else 1.0)
-            )
+            discount = 1.0 if data_nodes.isdisjoint(plan.node_by_task.values()) else CLEARLY_CHEAPER
+            return plan.objective_value * STAGE_SURCHARGE ** len(plan.node_by_task) / discount
 
-        return [
-            *sorted((plan for plan in self._chains() if plan.objective_value < limit), key=price),
-            *(usual or others),
-        ]
+        return sorted((plan for plan in self._chains() if plan.objective_value < limit), key=price) + (usual or others)
 
     def _search(
         self, options: Sequence[Requirements], nodes: Sequence[NodeProfile], is_ordered: bool = False
@@ -149,8 +138,9 @@ class _CutSearch:
         """In a list of one cut, the nodes with data evaluate the model."""
         plans = []
         for is_list in (False, True):
-            lacking = self.permissions.without_test_set if self.method.is_chain else ()
-            if self.costs.first_cuts and (group := [node for node in nodes if (node.node in lacking) == is_list]):
+            if self.costs.first_cuts and (
+                group := [node for node in nodes if (node.node in self.permissions.without_test_set) == is_list]
+            ):
                 options = [self.costs.requirements((cut,) if is_list else cut) for cut in self.costs.first_cuts]
                 plans += self._search(options, group).plans_for_one_task(2)
         return sorted(plans, key=lambda plan: plan.objective_value)
@@ -168,7 +158,7 @@ class _CutSearch:
         """Return a root with the nodes for stages, best first by each criterion, without and with the data nodes."""
         keys = (*OBJECTIVES[self.placement.objective].shortlist_keys[:2], lambda node: -(node.memory_bytes or inf))
         orders = []
-        for excluded in ({node.node for node in self.roster}, set()) if self.method.is_chain else ():
+        for excluded in ({node.node for node in self.roster}, set()):
             for key in keys:
                 roots, stages = (
                     sorted((node for node in nodes if node.node not in excluded), key=key)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_common.wire.api.requests import PlanJob
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_coordinator.planning import planner
@@ -201,3 +202,13 @@ def test_a_stage_holds_fewer_micro_batches_the_later_it_is():
     )
     first, second, third = (option.memory[f"stage-{index}"] for index in range(3))
     assert first - second == second - third == 3 * 200_000 * 4
+
+
+def test_a_dry_run_names_the_stage_that_limits_the_chosen_chain():
+    world = boards(4)
+    heavy = (*LAYERS[:5], replace(LAYERS[5], flops=10**11), *LAYERS[6:])
+    plan = world.query(PlanJob(JOB, heavy))
+    assert plan.choice is not None and plan.limit is not None
+    starts = [0, *(int(name.rpartition(".")[2]) + 1 for name in plan.choice.settings["cut"])]
+    part = sum(start <= 5 for start in starts) - 1
+    assert plan.limit.node == ["pi-1", *plan.choice.places.values()][part] != "pi-1"
