@@ -66,6 +66,9 @@ class TimedOut(FogError):
 class StillPlanning(TimedOut):
     """The coordinator searches for a plan in the background. The same question will have an answer later."""
 
+    def __init__(self) -> None:
+        super().__init__("the coordinator is still searching for a plan")
+
 
 class JobFailed(FogError):
     """A job ended without its result."""

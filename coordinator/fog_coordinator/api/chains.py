@@ -46,7 +46,9 @@ def chain_of(core: Core, job: Job, file: JobFile, now: float | None = None) -> C
         )
 
     fronts = [task for task in job.assignments if task.slot >= 0]
-    behind = [[task] for free in free_tasks(file, method) if (task := job.assignment_of(free.task))]
+    behind = [
+        [task] for free in free_tasks(file, method) if not free.role.rates and (task := job.assignment_of(free.task))
+    ]
     parts = tuple(
         ChainPart(
             tasks[0].role if tasks is fronts else tasks[0].task,
@@ -56,6 +58,7 @@ def chain_of(core: Core, job: Job, file: JobFile, now: float | None = None) -> C
         )
         # A U-shaped model has one more part, which is on the nodes with data again.
         for tasks, (first, end) in zip((fronts, *behind, fronts), pairwise(bounds), strict=False)
+        if tasks
     )
     mixing_layer = next((block.mixing for block in job.blocks if block.mixing), "")
     wire, count = str(file.method.get("wire", "float32")), job.plan.micro_batches if job.plan else 1

@@ -69,7 +69,8 @@ def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = (
 
     `slots` names the nodes that the job has already.
     """
-    job = dry_run(file, method, core.node_table, slots)
+    with core.node_table.planning_turn("plan"):
+        job = dry_run(file, method, core.node_table, slots)
     if not job.assignments:
         raise Refused(f"it could not run now: {job.reason}")
     return job

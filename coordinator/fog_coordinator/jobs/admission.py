@@ -103,12 +103,14 @@ def admit_waiting_jobs(
                     job.reason = (
                         f"{format_list(unadmitted_names)} must be admitted again (`fogctl node admit`), or revoked"
                     )
-        elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
+        else:
             try:
-                job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
+                with node_table.planning_turn(job.id):
+                    if job.roster or choose_slots(job, file, method, node_table, busy_nodes):
+                        job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
+                        job.reason = reason or ""
             except StillPlanning as planning:  # a queued job keeps its reason while it is planned anew
-                reason = job.reason or str(planning)
-            job.reason = reason or ""
+                job.reason = job.reason or str(planning)
             if job.state == PREPARING and set_pace(job, file, node_table) is not file:
                 entry.replace_spec(job.spec)
         for node in [*job.roster, *(assignment.node for assignment in job.assignments)]:

@@ -303,7 +303,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case SubmitJob():
             return job_commands.submit(core, now, user, request_id, request)
         case PlanJob():
-            return plans.dry_run(core, now, request.spec, request.blocks or ())
+            with core.node_table.planning_turn("plan"):
+                return plans.dry_run(core, now, request.spec, request.blocks or ())
         case ListJobs():
             jobs = sorted(core.job_table.jobs, key=lambda job: -job.order)
             summaries = tuple(

@@ -175,7 +175,8 @@ class Service:
         self._alarm_watcher = alarm_watcher
         self._message_sender = message_sender or MessageSender()
         core.alarms.notifier.addresses = self._message_sender.addresses
-        core.node_table.search = SearchThread().search
+        self._search_thread = SearchThread()
+        core.node_table.search, core.node_table.planning_turn = self._search_thread.search, self._search_thread.turn
         core.term = LeaderTerm(journal.term)
         core.journal_warnings = journal.warnings
         self._incarnation = incarnation(clock(), journal.start_count)
@@ -347,7 +348,7 @@ class Service:
         self._core = core = self._make_core(tables)
         core.refused_senders = old_core.refused_senders
         core.alarms.notifier.addresses = self._message_sender.addresses
-        core.node_table.search = old_core.node_table.search
+        core.node_table.search, core.node_table.planning_turn = self._search_thread.search, self._search_thread.turn
         core.term = old_core.term
         core.journal_warnings = old_core.journal_warnings
         self._unshared_results = {}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from itertools import takewhile
 from math import inf
 from typing import Final
@@ -62,6 +63,8 @@ class NodeTable:
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
         self.search: Callable[[str, object, Callable[[], PlanningResult]], PlanningResult] = lambda _, __, find: find()
         """Runs a job's search for a plan over these nodes. The shell's is a `SearchThread`, and may raise StillPlanning."""
+        self.planning_turn: Callable[[str], AbstractContextManager[object]] = nullcontext
+        """Encloses the rest of a job's planning. See `SearchThread.turn`."""
         self.listening_since = 0.0
         """The time at which the coordinator last connected to the broker, or could hear it again."""
         self.records = records or OperatorRecords()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from threading import Event, current_thread
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from fog_common.errors import StillPlanning
 from fog_coordinator.planning.planner import PlanningResult
 from fog_coordinator.shell import search_thread
-from fog_coordinator.shell.search_thread import MAX_QUEUED_PER_JOB, SearchThread
+from fog_coordinator.shell.search_thread import LOOP_SHARE, MAX_QUEUED_PER_JOB, SearchThread
 from support.stand_ins import CoordinatorWorld, FakeNode
 
 SPEC = {
@@ -129,3 +130,19 @@ def test_a_short_search_is_answered_at_once_and_not_kept(monkeypatch: pytest.Mon
 def test_a_model_beyond_the_limit_is_refused(world: CoordinatorWorld, command: str, layers: int, error: str):
     reply = world.ask(command, spec={**SPEC, "model": {"name": "mlp", "hidden": [8] * layers}})
     assert reply.exit_code == 2 and error in reply.error
+
+
+@pytest.mark.parametrize("jobs", [["plan"], ["a", "b", "c", "d", "e"]])
+def test_costly_planning_gets_only_a_share_of_the_loop(monkeypatch: pytest.MonkeyPatch, jobs: list[str]):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(search_thread, "time", clock)
+    thread, turns = SearchThread(), dict.fromkeys(jobs, 0)
+    while clock.now < 1000:
+        clock.now += 0.1
+        for job in jobs:
+            with suppress(StillPlanning), thread.turn(job):
+                clock.now += 1.0
+                turns[job] += 1
+    assert all(count == pytest.approx(1000 * LOOP_SHARE / len(jobs), rel=0.1) for count in turns.values())
+    with thread.turn("new"):
+        pass  # it does not wait for the others
