@@ -57,8 +57,10 @@ def measure_cut_module(
             whole = measure_as_one_block(module, models.spec.input_shape)
             return (BlockReport("all", whole.input_shape, whole.output_shape, whole.parameters, whole.flops, frozen),)
         return ()
-    if is_cut:
-        check_job_cuts(job, outline, CutTrial(module, outline), count_fronts() if any(outline.mixing) else 1)
+    if not is_cut:  # layers that `forward` does not use are in no block, but the whole model holds them
+        unused = sum(weight.numel() for weight in module.parameters()) - sum(block.parameters for block in blocks)
+        return (*blocks[:-1], replace(blocks[-1], parameters=blocks[-1].parameters + max(0, unused)))
+    check_job_cuts(job, outline, CutTrial(module, outline), count_fronts() if any(outline.mixing) else 1)
     return blocks
 
 

@@ -1,13 +1,4 @@
-"""Reports to operators on placement plans: the dry run of a job, and its predicted costs beside the measured ones.
-
-A *plan* says on which node each task of a job (such as its server or a trainer) runs, and predicts the time, bytes and
-energy of one training step. An *assignment* places one task. A task with data has a *slot*, its numbered part of the
-training data, and the job's `roster` lists the node of each slot. Other tasks have a negative slot, and the *free* ones
-among them may run on any node. `file` is the parsed job file, and `method` its algorithm, such as FedAvg.
-
-In a serving job that splits (*cuts*) its model, an *entry* node takes the requests and *helper* nodes compute the later
-blocks. The nodes that one request passes through form a *chain*.
-"""
+"""Reports to operators on placement plans: the dry run of a job, and its predicted costs beside the measured ones."""
 
 from __future__ import annotations
 
@@ -85,14 +76,12 @@ def checked_job(core: Core, spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
 def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[BlockReport, ...] = ()) -> DryRun:
     """Return what the coordinator would do with this job now, without submitting it.
 
-    In the reply, `heads_with_data` warns if cluster heads (intermediate aggregators) would also train. `rows_stay` says
-    why rows of training data may not move between some nodes, and `rows` has each node's costs for such rows.
-    `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated. `automatic` means that the
-    job leaves the planner something to choose. `blocks` is what the client has measured of the job's module.
+    `blocks` is what the client has measured of the job's module.
 
     Raises:
         ConfigError: The job file is invalid.
         Refused: The fleet could not run the job now.
+        StillPlanning: The search goes on in the background.
     """
     file, method = checked_job(core, spec)
     file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry

@@ -1,9 +1,4 @@
-"""`fogctl plan` shows where a job's tasks would run and what a training step would cost, without submitting it.
-
-A task is one instance of a role, such as server or trainer, on one node. Nodes have a tier (thing, edge, fog or cloud)
-and a site (their local network). The coordinator compares the possible placements with a cost model, and this module
-prints its reply.
-"""
+"""`fogctl plan` shows where a job's tasks would run and what a training step would cost, without submitting it."""
 
 from __future__ import annotations
 

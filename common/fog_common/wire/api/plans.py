@@ -1,9 +1,4 @@
-"""The coordinator's replies about a job's plan, which is its choice of nodes and settings for the job's tasks.
-
-They say where the tasks go, what a training step is predicted to cost, and what it was measured to cost. A task has a
-role, such as `server` or `trainer`. Its node has a tier (`thing`, `edge`, `fog` or `cloud`) and a site (a local
-network).
-"""
+"""The coordinator's replies about a job's plan: where its tasks go, and what a step is predicted and measured to cost."""
 
 from __future__ import annotations
 
