@@ -270,7 +270,7 @@ def _recover(
         f"which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
     )
     _assign_to_node(job, assignment, target, recovery_plan.source)
-    if recovery_plan.source and (recovery_plan.label or not job.is_chain):
+    if recovery_plan.source:
         text += f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"
     elif assignment.has_run:
         text += ", from the beginning"

@@ -54,7 +54,7 @@ def update_table(
     # What the nodes see of the table: a row (Peer) for each task, who holds the replicas of checkpoints, which outside
     # clients may send requests (ingress), and the terms on which each node shares rows of its data.
     old_peers = {assignment.task: assignment.peer() for assignment in assignments}
-    old_table = (old_peers, job.replica_holders, job.published_ingress, job.row_terms)
+    old_table = (old_peers, job.replica_holders, job.spare_node, job.published_ingress, job.row_terms)
     for assignment in assignments:
         # If the node is draining (about to leave), note the round that its task may still finish.
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
@@ -76,7 +76,7 @@ def update_table(
     has_new_instance = any(_is_new_instance(assignment) for assignment in assignments)
     if job.view and not has_new_instance:
         new_peers = {assignment.task: assignment.peer() for assignment in assignments}
-        if old_table == (new_peers, job.replica_holders, job.ingress, job.row_terms):
+        if old_table == (new_peers, job.replica_holders, job.spare_node, job.ingress, job.row_terms):
             return False, log_lines
     job.view += 1
     job.published_ingress = dict(job.ingress)

@@ -92,7 +92,7 @@ def plan_recovery(
         label, lost_label = max(0, replicas.get(source, 0)), max(1, newest_label(job, assignment))
         repeat_s = job.age_s(gone_since) * (1 - label / lost_label)
         wait_s = min(repeat_s, rules.orphan_after_s) if source else repeat_s
-        return RecoveryPlan(gone_since + max(wait_s, rules.move_after_s), source, label)
+        return RecoveryPlan(gone_since + max(wait_s, rules.move_after_s), source if label else "", label)
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
         replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)

@@ -22,7 +22,8 @@ from fog_coordinator.placement.replica_costs import (
 )
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import worker_of
+from fog_coordinator.state.jobs.worker_reports import READY, worker_of
+from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
@@ -75,8 +76,13 @@ def update_replica_holders(
         if root is not None and not job.is_in_progress and may_need_spare(job):
             job.replica_holders = choose()
     elif job.is_chain or has_costly_replicas(job):
+        holders = choose()
+        spare = node_table.get(holders.get(job.root, ""))
+        job.starting_spare = spare.node if job.is_chain and spare is not None and _is_starting(job, spare) else ""
+        if job.starting_spare:
+            holders = _choose_among_tasks(job, node_table, is_usable, _refusing_nodes(job, node_table))
         # The holder of a task that does not run may have the only checkpoint that is left.
-        job.replica_holders = choose() | {
+        job.replica_holders = holders | {
             task: holder
             for task, holder in job.replica_holders.items()
             if (assignment := job.assignment_of(task)) and not assignment.incarnation and holder != assignment.node
@@ -84,12 +90,19 @@ def update_replica_holders(
     else:
         job.replica_holders = _choose_among_tasks(job, node_table, is_usable, _refusing_nodes(job, node_table))
     holder = job.replica_holders.get(job.root, "")
-    if old_spare and holder != old_spare:  # it deletes the job's files with its worker
+    if old_spare and job.spare_node != old_spare:  # it deletes the job's files with its worker
         for labels_by_node in job.checkpoints.values():
             labels_by_node.pop(old_spare, None)
     if root is None or not root.incarnation or (root.has_run and holder == old_holder):
         return []
     return _describe_costly_replicas(job, root, holder)
+
+
+def _is_starting(job: Job, spare: Node) -> bool:
+    """Whether the node has no task, no replicas, and no worker yet that could take them."""
+    worker = worker_of(job, spare)
+    is_known = job.assignment_index.on_node(spare.node) or spare.node in job.checkpoints.get(job.root, {})
+    return not is_known and (worker is None or worker.phase != READY)
 
 
 def _describe_costly_replicas(job: Job, root: Assignment, holder: str) -> list[str]:
@@ -157,7 +170,7 @@ def _choose_successor(
         return holder
     nodes = possible_successors(job, root, (node for node in node_table if node.node not in refusers), busy)
     spares = (node for node in nodes if not job.assignment_index.on_node(node.node))
-    if (spare := best_node(spares, job.roster, site=root.site)) is not None:
+    if (spare := best_node(spares, job.roster, job.starting_spare, root.site)) is not None:
         return spare.node
     names = {node.node for node in nodes}
     return holder or _choose_among_tasks(job, node_table, lambda name: name in names and is_usable(name), {}).get(

@@ -244,3 +244,14 @@ def test_a_board_that_may_not_see_samples_gets_neither_replicas_nor_a_stage():
     run.fail("kill_agent", node)
     assert run.finish() == undisturbed("fcddt").finish()
     assert run.node_of("stage-1") not in (node, idle) and all(holder != idle for holder, _, _ in run.replicas)
+
+
+@EACH_METHOD
+def test_a_board_that_joins_late_gets_the_replicas_only_once_its_worker_can_take_them(method: str):
+    run = Run(method, boards=4)
+    holders = dict(run.job.replica_holders)
+    run.fail("join", "pi-9")
+    run.until(lambda: run.job.spare_node == "pi-9")
+    assert not run.world.coordinator.core.node_table.get("pi-9").workers and run.job.replica_holders == holders
+    run.until(lambda: {task for node, task, _ in run.replicas if node == "pi-9"} == set(run.tasks))
+    assert run.finish() == undisturbed(method).finish()

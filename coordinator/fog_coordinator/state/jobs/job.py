@@ -328,6 +328,8 @@ class Job(Struct, dict=True):
     """Each warning with the nodes that have reported it. See `job_warnings`."""
     notes: Annotated[list[JobNote], Meta(max_length=MAX_ITEMS)] = []
     """The nodes' notes on their data. See `job_notes`."""
+    starting_spare: IdOrNone = ""
+    """A chain's spare whose worker is not ready, so that other nodes still hold the replicas."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
         """Set the fields that follow from the job file and its method, such as the roles' properties and the model."""
@@ -497,7 +499,7 @@ class Job(Struct, dict=True):
     @property
     def spare_node(self) -> str:
         """The node that runs a worker only to hold replicas of a cut model and to take over, or ''."""
-        holder = self.replica_holders.get(self.root, "")
+        holder = self.starting_spare or self.replica_holders.get(self.root, "")
         return holder if holder and not self.occupies(holder) and self.cuts_model else ""
 
     @property
