@@ -7,7 +7,7 @@ they stay out of the process's resident memory.
 from __future__ import annotations
 
 import mmap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import IO, Final
 from weakref import WeakValueDictionary
@@ -20,6 +20,9 @@ MAX_BLOB_BYTES: Final = 250 << 30
 """The size limit of a model or a stored file. A network transfer can carry at most 2^20 pieces of 256 KiB each."""
 CHUNK_BYTES: Final = 2 << 20
 """How much of the mapped files is read before their pages are released. It is also the usual size of a huge page."""
+
+join_model: Callable[[Sequence[memoryview]], bytearray | memoryview] = bytearray().join
+"""Joins the pieces of an encoded model. A worker that is short of memory puts `SpillFolder.join` here."""
 
 _mapped_files: WeakValueDictionary[int, MappedFile] = WeakValueDictionary()
 _bytes_since_release = 0

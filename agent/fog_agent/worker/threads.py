@@ -84,6 +84,7 @@ from fog_agent.worker.personalised_model import store_personalised_model, write_
 from fog_agent.worker.process_share import ProcessShare
 from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.timestamps import iso_now
+from fog_common import buffers
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, SubscriptionDenied
 from fog_common.bus.mqtt import MqttBus
 from fog_common.disclosure import problem_of, problem_with_type_name
@@ -490,7 +491,7 @@ class Worker:
         job = job_from(desired.spec, f"job {desired.job}")
         backend = open_initial_backend(setup, job, desired)
         local_roles = {peer.role for peer in desired.placement.tasks if peer.node == setup.node}
-        if method_of(job).segments is not None:
+        if is_cut := method_of(job).segments is not None:
             release_library_pages()
         if problems := hosting.preflight(job, backend, local_roles):
             return problems
@@ -518,7 +519,10 @@ class Worker:
             self._free_memory_bytes,
             prefer_memory=setup.sd_card or job.checkpoint_every_s > 0,  # in both cases, disk writes should be rare
             overflow_bytes=setup.memory_bytes // 2,
+            is_frugal=is_cut,
         )
+        if is_cut:
+            buffers.join_model = self._spill_folder.join
         checkpoints = self._store.load()
         speed = measure_speed_gauges(setup, backend, self._store.folder, self._connect_probe_bus)
         self._prepared = PreparedJob(

@@ -12,13 +12,14 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import IO, Final
 from weakref import WeakSet
 
-from fog_common.buffers import allocate, map_file
+from fog_common.buffers import allocate, is_large, iter_chunks, map_file
 from fog_common.system.heap import allocate_recycled
 from fog_common.transfer.blobs import BlobPurpose, BlobSink
 
@@ -55,6 +56,7 @@ class SpillFolder:
         prefer_memory: bool = False,
         sync_writes: bool = False,
         overflow_bytes: int = 2 << 30,
+        is_frugal: bool = False,
     ) -> None:
         """Set up the storage.
 
@@ -65,12 +67,14 @@ class SpillFolder:
             sync_writes: Whether files are synced as they arrive, so that storing one later does not block for long.
             overflow_bytes: One message up to this size may always be held in memory, so that a full disk stops nothing
                 that needs no file.
+            is_frugal: Whether even a blob that is used at once goes to a file while memory is short.
         """
         self.folder = folder
         self.sync_writes = sync_writes
         self._available_memory = available_memory
         self._prefer_memory = prefer_memory
         self._overflow_bytes = overflow_bytes
+        self._is_frugal = is_frugal
         self._open_sinks: WeakSet[_SpillSink] = WeakSet()
         self.overflow_buffers: WeakSet[object] = WeakSet()
         """The memory buffers that are in use in place of a file."""
@@ -95,13 +99,25 @@ class SpillFolder:
         return fits
 
     def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
-        in_memory = purpose == "use" or (
+        is_short = self._is_frugal and not self._fits_memory(size_bytes, fraction=1.0)
+        in_memory = (purpose == "use" and not is_short) or (
             purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, fraction=0.5)
         )
         on_disk = not in_memory and self._fits_disk(size_bytes, purpose)
         sink = _SpillSink(self, size_bytes, purpose, self._open_unnamed_file() if on_disk else None)
         self._open_sinks.add(sink)
         return sink
+
+    def join(self, pieces: Sequence[memoryview]) -> bytearray | memoryview:
+        """Return the pieces as one blob, which lies in a file if it is large and memory is short."""
+        size_bytes = sum(map(len, pieces))
+        if not is_large(size_bytes):
+            return bytearray().join(pieces)
+        sink, offset = self.open(size_bytes, "use"), 0
+        for chunk in chain.from_iterable(map(iter_chunks, pieces)):
+            sink.write(offset, chunk)
+            offset += len(chunk)
+        return sink.content()
 
     def _fits(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         # One message may go to memory regardless of the free space, if no other is there in place of a file.

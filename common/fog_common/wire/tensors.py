@@ -90,12 +90,19 @@ def pack(
     Raises:
         ValueError: A name is repeated or reserved, a dtype is unknown, or a buffer does not fit its shape.
     """
+    return bytearray().join(pieces(entries, metadata))
+
+
+def pieces(
+    entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None
+) -> list[memoryview]:
+    """Return what `pack` joins, without a copy."""
     views = [(name, dtype, list(shape), _byte_view(buffer)) for name, dtype, shape, buffer in entries]
     header_bytes, sizes = _build_header(((name, dtype, shape) for name, dtype, shape, _ in views), metadata)
     for (name, dtype, shape, view), size in zip(views, sizes, strict=True):
         if size != len(view):
             raise ValueError(f"tensor {name!r}: {dtype} {shape} is {size} B, its buffer has {len(view)} B")
-    return bytearray().join((header_bytes, *(view for _, _, _, view in views)))
+    return [memoryview(header_bytes), *(view for _, _, _, view in views)]
 
 
 def zeros(

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_common import buffers
 from fog_common.buffers import allocate
 from fog_common.wire import tensors
 
@@ -94,13 +95,11 @@ class Arrays(dict[str, Array]):
             payload = self.get(PAYLOAD_TENSOR)
             if payload is not None and payload.dtype == np.uint8 and payload.ndim == 1:
                 return bytearray(BARE_PAYLOAD_MAGIC) + payload.tobytes()
-        return tensors.pack(
-            (
-                (name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data)
-                for name, array in self.items()
-            ),
-            metadata,
+        entries = (
+            (name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data)
+            for name, array in self.items()
         )
+        return buffers.join_model(tensors.pieces(entries, metadata))
 
     @classmethod
     def decode(cls, content: tensors.Buffer) -> Arrays:

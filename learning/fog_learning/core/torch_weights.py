@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fog_common.buffers import is_large
+from fog_common.buffers import is_large, record_bytes_read
 from fog_learning.core.arrays import BFLOAT16, Array, Arrays
 from fog_learning.models.custom_checks import DTYPES
 
@@ -39,7 +39,13 @@ class Weights(dict[str, Tensor]):
 
     def own(self) -> Weights:
         """Return writable tensors: these if they are not frozen, and otherwise a copy."""
-        return Weights({name: tensor.clone() for name, tensor in self.items()}) if self.frozen else self
+        if not self.frozen:
+            return self
+        copy = Weights()
+        for name, tensor in self.items():
+            copy[name] = tensor.clone()
+            record_bytes_read(tensor.nbytes)
+        return copy
 
 
 def encode(value: Weights) -> bytearray | memoryview:
