@@ -1,4 +1,4 @@
-"""Estimates the memory of a worker that runs some blocks of a cut model. `python -m bench --only segments` compares it with peaks."""
+"""Estimates the memory of a worker that runs some blocks of a cut model. `python -m bench --only segments chain` compares it with peaks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_learning.core.costs.demands import TORCH_FREE_MARKER, TORCH_FREE_WORKER_BYTES, WORKER_BYTES, value_bytes
-from fog_learning.job.pretrained import front_of, is_pretrained
+from fog_learning.job.pretrained import front_of, is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import BlockFacts, ModelSpec
 from fog_learning.models.layers import Flatten, Relu
@@ -24,8 +24,6 @@ LOAN_COPIES: Final = 2
 """A part that borrows a tied tensor also has its gradient, and that again as a message."""
 CUT_TRANSFORMERS_BYTES: Final = 95_000_000
 """What the library of a pretrained model adds to a worker that runs some of its blocks."""
-MEASURING_BYTES: Final = 110_000_000
-"""The parts of torch that the root imports to count the FLOPs of a custom module. transformers has them already."""
 ONNX_FRONT_BYTES: Final = TORCH_FREE_WORKER_BYTES + 45_000_000
 """A worker with ONNX Runtime and the readers of photos or texts, without a model."""
 
@@ -88,13 +86,16 @@ def segment_memory_bytes(job: JobFile, spec: ModelSpec, blocks: range, rows: int
     return sums.worker_bytes(job) + int(value_bytes(job) * sums.values(blocks.start, blocks.stop, copies, rows, 1))
 
 
-def root_extra_bytes(job: JobFile, spec: ModelSpec, is_chain: bool = False) -> int:
-    """Estimate what the root needs besides its own blocks, to measure a custom module, and to evaluate the model.
+def root_extra_bytes(job: JobFile, spec: ModelSpec) -> int:
+    """Estimate what a root that evaluates the whole model needs besides its own blocks."""
+    return value_bytes(job) * spec.parameters * (job.evaluation.where == "central")
 
-    The root of a chain does not evaluate, but collects the trained tensors for the result.
-    """
-    values = spec.exchanged if is_chain else spec.parameters * (job.evaluation.where == "central")
-    return value_bytes(job) * values + (MEASURING_BYTES if spec.factory and not is_pretrained(job.model) else 0)
+
+def loading_bytes(job: JobFile, spec: ModelSpec) -> int:
+    """Estimate the memory of a worker that starts by converting a whole pretrained base to a wider dtype, or return 0."""
+    pretrained, wide_bytes = pretrained_of(job.model), value_bytes(job) * spec.parameters
+    stored_bytes = pretrained.base.file.size_bytes if pretrained and pretrained.base else wide_bytes
+    return BlockSums.worker_bytes(job) + stored_bytes + wide_bytes if stored_bytes < 0.75 * wide_bytes else 0
 
 
 def onnx_front_memory_bytes(job: JobFile, cut_values: int) -> int | None:

@@ -25,7 +25,13 @@ from fog_learning.core.costs.demands import (
     evaluation_phases,
     value_bytes,
 )
-from fog_learning.core.costs.segments import BlockSums, onnx_front_memory_bytes, root_extra_bytes, state_copies
+from fog_learning.core.costs.segments import (
+    BlockSums,
+    loading_bytes,
+    onnx_front_memory_bytes,
+    root_extra_bytes,
+    state_copies,
+)
 from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.pretrained import is_pretrained
@@ -109,7 +115,7 @@ class CutCosts:
         self.fronts, self.batch, self.value_bytes = self.sample_size or slots, job.train.batch_size, value_bytes(job)
         self.evaluations = evaluation_phases(job, spec, "trunk", test_examples)
         self.test_examples = test_examples
-        self.root_bytes = {is_chain: root_extra_bytes(job, spec, is_chain) for is_chain in (False, True)}
+        self.root_bytes, self.loading_bytes = root_extra_bytes(job, spec), loading_bytes(job, spec)
         self.worker_bytes = self.sums.worker_bytes(job)
         self.label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, self.value_bytes * job.regression)
         self.is_users_module = bool(spec.factory) and not is_pretrained(job.model)
@@ -172,17 +178,22 @@ class CutCosts:
         rows = ceil(self.batch / count) * (self.fronts if part else 1)
         held = min(count, plan.window(part))
         if not part:
-            # A front has its initial weights, the received ones, their gradients, and those again as a message.
-            copies = 2 if plan.is_front_frozen else 4 + plan.takes_local_steps * state_copies(job)
+            if onnx_bytes := onnx_front_memory_bytes(job, sums.width(end)):
+                return onnx_bytes
+            # A front has the received weights, an aligned copy, their gradients, and those again as a message. It also
+            # has its optimiser's state, or the buffers of the last step's messages.
+            copies = 2 if plan.is_front_frozen else 4 + (state_copies(job) if plan.takes_local_steps else 2)
             held *= not plan.is_front_frozen
             values = sums.values(0, end, copies, rows, held) + sums.values(self.end, None, copies, rows, 1)
-            return onnx_front_memory_bytes(job, sums.width(end)) or self.worker_bytes + int(self.value_bytes * values)
-        # The others have their state, that again as a checkpoint, and the gradients.
-        copies = 2 * state_copies(job) + 1
-        values = sums.values(first, end, copies, rows, held)
+        else:
+            # The others have their state and the gradients. A checkpoint is a copy only while there is memory for it.
+            copies = state_copies(job) + 2 if plan.is_chain else 2 * state_copies(job) + 1
+            values = sums.values(first, end, copies, rows, held)
         if part == 1:  # it also has the state of the fronts, and a loan and its gradient for each stage
-            values += copies * (sums.trained(0, first) + sums.trained(self.end, None)) + 2 * sums.lent(end, self.end)
-        return self.worker_bytes + int(self.value_bytes * values) + (self.root_bytes[plan.is_chain] if part == 1 else 0)
+            values += (copies + 1) * (sums.trained(0, first) + sums.trained(self.end, None))
+            values += 2 * sums.lent(end, self.end)
+        root_bytes = self.root_bytes if part == 1 and not plan.is_chain else 0
+        return max(self.loading_bytes, self.worker_bytes + int(self.value_bytes * values) + root_bytes)
 
     def requirements(self, cut: int | tuple[int, ...]) -> Requirements:
         plan, sums = self._plan_with(cut), self.sums

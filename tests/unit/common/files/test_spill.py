@@ -132,3 +132,11 @@ def test_a_mapped_file_does_not_stay_resident_when_it_is_read_in_pieces(tmp_path
         re.search(rf"{re.escape(str(path))}.*?Rss: +(\d+)", Path("/proc/self/smaps").read_text(), re.DOTALL)[1]
     )
     assert resident_kib << 10 <= len(content) // 8
+
+
+@pytest.mark.parametrize(("free_bytes", "is_in_file"), [(100_000, True), (1_000_000, False)])
+def test_a_frugal_worker_encodes_into_a_file_only_while_memory_is_short(tmp_path, free_bytes, is_in_file):
+    space = SpillFolder(tmp_path, lambda: free_bytes, is_frugal=True)
+    blob = space.join([memoryview(MODEL[:7]), memoryview(b""), memoryview(MODEL[7:])])
+    assert blob == MODEL
+    assert isinstance(blob.obj, MappedFile) == is_in_file
