@@ -58,6 +58,7 @@ from fog_common.bus.base import LinkStats
 from fog_common.disclosure import RUN_CHECK_HINT, without_values
 from fog_common.system.child_process import child_environment, child_pids, resident_bytes
 from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.heap import compact_heap_variables
 from fog_common.system.logs import without_timestamp
 from fog_common.system.memory import machine_memory
 from fog_common.wire.control.link_report import TransferState
@@ -350,7 +351,8 @@ class WorkerProcesses:
         if spawner and not torch_free:
             return lambda sock, log_fd: ForkedProcess(spawner, sock, log_fd)
         command = list(self._config.worker_command) or [sys.executable, "-m", "fog_agent.worker"]
-        return lambda sock, log_fd: _start_subprocess(command, sock, log_fd)
+        variables = compact_heap_variables() if self._config.memory_mb and not torch_free else {}
+        return lambda sock, log_fd: _start_subprocess(command, sock, log_fd, **variables)
 
 
 class _WorkerProcess:
@@ -560,7 +562,9 @@ class _WorkerProcess:
 # -- processes -----------------------------------------------------------------------------
 
 
-def _start_subprocess(command: Sequence[str], sock: socket.socket, log_fd: int) -> subprocess.Popen[bytes]:
+def _start_subprocess(
+    command: Sequence[str], sock: socket.socket, log_fd: int, **variables: str
+) -> subprocess.Popen[bytes]:
     """Start a worker in its own session, so that Ctrl-C reaches only the daemon, which then stops it cleanly."""
     fd = sock.fileno()
     tethered_command = command_tied_to_parent(*command, "--fd", str(fd))
@@ -569,7 +573,7 @@ def _start_subprocess(command: Sequence[str], sock: socket.socket, log_fd: int) 
         stdin=subprocess.DEVNULL,
         stdout=log_fd,
         stderr=log_fd,
-        env=child_environment(),
+        env=child_environment(**variables),
         pass_fds=(fd,),
         start_new_session=True,
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import re
 from collections import deque
 from collections.abc import Iterator
@@ -39,6 +40,14 @@ def keep_freed_memory() -> None:
     if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a 32-bit system may refuse
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_ARENA_MAX, 1)
+
+
+def compact_heap_variables() -> dict[str, str]:
+    """Return the environment in which glibc caches no small freed chunks. It cannot be changed in a running process.
+
+    Aligning a tensor leaves such chunks on both sides, and they keep its place from being used for another of its size.
+    """
+    return {"GLIBC_TUNABLES": os.environ.get("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0")}
 
 
 @contextmanager
