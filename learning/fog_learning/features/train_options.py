@@ -48,7 +48,7 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
         "also learns from the outputs of other nodes, in separate steps",
     ),
-    "methods.fcddt.ops": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
+    "methods.fcddt.ops.training": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
     "methods.vertical.ops.training": (
         OPTIONAL_TRAIN_KEYS,
         "cuts the model, so that no node has the whole training step",

@@ -1,4 +1,4 @@
-"""Registers the ops of `fcddt` (see `ops.py`), each with an estimate of its FLOPs for the simulator.
+"""Registers the ops of `fcddt` (see `ops/`), each with an estimate of its FLOPs for the simulator.
 
 The gradient of a part's inputs and that of its weights each cost as much as its forward pass. For a step's last
 micro-batch, the latter is left to `trunk_update`.
@@ -37,22 +37,22 @@ def _update_flops(workload: Workload, params: Arguments) -> float:
 
 
 def _op(name: str, flops: Flops, steps: Callable[[Arguments], float] = no_step, dry_run: str = "") -> Op:
-    return op_from_function(f"methods.fcddt.ops:{name}", "split", dry_run, flops=flops, steps=steps)
+    return op_from_function(f"methods.fcddt.ops.training:{name}", "split", dry_run, flops=flops, steps=steps)
 
 
 OPS: Final = (
     op_from_function(
-        "methods.fcddt.ops:front_evaluate",
+        "methods.fcddt.ops.evaluation:front_evaluate",
         "evaluate",
         tells="rating",
         flops=lambda workload, params: _front_flops(1)(workload, params) + _front_flops(1, -1)(workload, params),
     ),
     op_from_function(
-        "methods.fcddt.ops:trunk_evaluate",
+        "methods.fcddt.ops.evaluation:trunk_evaluate",
         "evaluate",
         flops=lambda workload, params: workload.segment(int(params["part"])),
     ),
-    op_from_function("methods.fcddt.ops:split_init", "split"),
+    op_from_function("methods.fcddt.ops.training:split_init", "split"),
     _op("front_forward", _front_flops(1), dry_run="try_front"),
     _op("front_head", _front_flops(3, -1)),
     _op("front_backward", _front_flops(2), _share),
@@ -63,7 +63,7 @@ OPS: Final = (
     _op("trunk_update", _update_flops),
     _op("trunk_lend", lambda workload, params: 0.0),
     _op("split_apply", lambda workload, params: 0.0),
-    op_from_function("methods.fcddt.ops:split_mean", "split"),
-    op_from_function("methods.fcddt.ops:split_join", "split"),
+    op_from_function("methods.fcddt.ops.training:split_mean", "split"),
+    op_from_function("methods.fcddt.ops.training:split_join", "split"),
     *ops_named("evaluate"),
 )

@@ -89,7 +89,8 @@ class Stage(Machine):
                 self.weights, self.borrows = refs["trunk"], bool(metrics.get(f"borrows{self.part}"))
                 return [self._report(self.roll_call)]
             case OpCompleted(("applied", number)) if self.commit and self.commit.key[1] == number:
-                commit, self.commit, self.saved_by = self.commit, None, self.commit.key
+                commit = self.commit
+                self.commit, self.saved_by = None, commit.key
                 return [SaveCheckpoint(commit.key[1] // self.plan.round_steps, commit.anchors), self._report(commit)]
             case OpCompleted(("held", str(instance), int(attempt), str(front), int(number)), refs):
                 batch = HeldOutBatch(instance, attempt, front, number, refs["features"])

@@ -86,7 +86,7 @@ METHOD = Method(
     ops=(
         *OPS,
         # "split" is the label under which telemetry counts these ops.
-        op_from_function("methods.fcddt.ops:split_mean", "split"),  # averages the branches
+        op_from_function("methods.fcddt.ops.training:split_mean", "split"),  # averages the branches
         op_from_function("methods.vertical.ops.training:resize_junction", "split"),
     ),
     root="junction",  # the role whose checkpoints make a round final
