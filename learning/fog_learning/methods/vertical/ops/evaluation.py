@@ -95,7 +95,7 @@ class _EvaluationBatches:
 def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """Compute each source's features for its view of the test set."""
     branches = {slot: branch_of(backend, slot) for slot in slots}
-    rows = {slot: backend.rows.held_out(slot) for slot in slots}
+    rows = {slot: backend.rows.held_out(slot) if backend.job.data.views else backend.rows.test() for slot in slots}
     first_slot_rows = rows[slots[0]]
     batch_size = evaluation_batch_size(backend)
     batches = [slice(start, start + batch_size) for start in range(0, len(first_slot_rows), batch_size)]
