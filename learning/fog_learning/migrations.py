@@ -4,7 +4,9 @@ A job consists of tasks, such as a server and its trainers. A task's checkpoint 
 ("machine"), the commands that it had yet to carry out, and its spool, the sent messages that it may have to send again.
 The checkpoint's label is its round number. A trainer's slot is the number of its part of the training data.
 
-Versions 2 and 3 have the current fields, except in compressed jobs of the method `fog` (aggregation in a tree of
+Up to version 4, the trunk of `fcddt` stored some fields of the step that had just ended, which are skipped.
+
+Versions 2 and 3 have the fields of version 4, except in compressed jobs of the method `fog` (aggregation in a tree of
 clusters, each led by a head) and of asynchronous ("buffered") rounds. There, each kind of task stored its channel, the
 state of the compression of models and updates, in a different form under the key "coding".
 

@@ -226,7 +226,7 @@ def front_output(spec):
     """Return what a node without torch sends across the cut for the data set `photos`."""
     backend = OnnxFrontBackend(job_from(spec), {"front-0": 0}, 1)
     assert backend.preflight() == []
-    return dict(backend.run("front_forward", "front-0", {}, {"slot": 0, "step": 1})[0]["rows"])
+    return dict(backend.run("front_forward", "front-0", {}, {"slot": 0, "step": 1, "index": 0, "count": 1})[0]["rows"])
 
 
 def write_frozen_front(folder):

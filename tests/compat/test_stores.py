@@ -4,6 +4,7 @@ the normal ranges of drift, and the results of `ridge`, `kmeans` and `detector`,
 
 import json
 import lzma
+import re
 import tarfile
 
 import msgspec
@@ -52,6 +53,11 @@ REMOVED_FIELDS = {
     # A serving job has no checkpoints, so its messages were never stored.
     "serve/message<LinkPong>.takes_requests",
 }
+OF_A_STEP = re.compile(
+    r"fcddt/(front\.|message<|trunk\.(rows|heads|locals|graph|backwards|examples|loss|micro_batches|needs_whole_batch)\b"
+    r"|trunk\.phase .*heads)"
+)
+"""What `fcddt` knows of a running step. Only its trunk saved checkpoints, between two steps and without messages."""
 
 
 @pytest.fixture
@@ -134,6 +140,7 @@ def test_journals_and_checkpoints_have_every_field_that_a_release_could_store():
     """A field may go only with a new format and a conversion. Name it in REMOVED_FIELDS then."""
     files = STORES.glob("fields-*.txt.xz")
     recorded = {line for file in files for line in lzma.decompress(file.read_bytes()).decode().splitlines()}
+    recorded = {line for line in recorded if not OF_A_STEP.match(line)}
     removed = {line for line in recorded if line.split()[0] in REMOVED_FIELDS}
     assert {line.split()[0] for line in removed} == REMOVED_FIELDS
     assert sorted(recorded - stored_fields()) == sorted(removed)

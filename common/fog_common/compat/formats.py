@@ -51,7 +51,7 @@ from fog_common.errors import ConfigError
 
 FORMAT: Final = 3
 """The version of the agent's state files, the files of trained models and the records of the registry."""
-CHECKPOINT_FORMAT: Final = 4
+CHECKPOINT_FORMAT: Final = 5
 JOURNAL_FORMAT: Final = 4
 
 

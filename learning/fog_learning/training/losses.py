@@ -67,7 +67,7 @@ def count_labels(y: Tensor) -> int:
 
 def one_label_per_row(outputs: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Make a row of each token or pixel. For labels (B, *places), outputs are (B, *places, K) or (B, K, *places)."""
-    if y.ndim == 1:
+    if y.ndim == 1 or y.is_floating_point():  # the latter are probabilities of the classes
         return outputs, y
     return (outputs if outputs.shape[:-1] == y.shape else outputs.movedim(1, -1)).flatten(0, -2), y.flatten()
 

@@ -21,7 +21,10 @@ TAGS = {
     "distill": "Round Update Trouble",
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows C U Behind CatchUp",
     "gossip": "Here SyncResult InRange Silent Model Share Report Trouble Ask Told RateModel ModelRated",
-    "fcddt": "Step Go Rows Features Heads Cut Local Trouble Evaluate HeldRows HeldOutputs Evaluated",
+    "fcddt": (
+        "Step Go Rows Features Heads Cut Local Trouble Forward Backward Loan Commit RollCall Here StageFailed HeldBatch "
+        "Evaluate HeldRows HeldOutputs Evaluated"
+    ),
     "centralized": "Ask Samples Trouble RateModel ModelRated",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "split": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",

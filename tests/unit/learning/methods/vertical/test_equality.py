@@ -11,6 +11,7 @@ import torch
 
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support import uncut
 from support.few import tiered_cases
 from support.inline import InlineRun
@@ -105,3 +106,10 @@ def test_the_cases_cover_every_junction_position_optimizer_and_source_count() ->
     assert {case[:3] for case in CASES} == {(*place, optimizer) for place in PLACES for optimizer in OPTIMIZERS}
     assert {case[3] for case in CASES} == set(range(1, 7))
     assert {case[4:6] for case in CASES} == {(share, stages) for share in (0, 1, 4) for stages in (0, 1, 2)}
+
+
+def test_one_source_without_views_is_evaluated_on_the_test_set():
+    job = {"name": "one", "method": {"name": "split"}, "model": {"name": "mlp"}, "data": {"name": "digits"}}
+    job_file = job_from(job | {"train": {"rounds": 2}})
+    backend = TorchBackend(job_file, {"source-0": 0, "junction": -1}, 1, env={})
+    assert InlineRun(job_file, backend, 1).run().numbers["accuracy"] > 0.5

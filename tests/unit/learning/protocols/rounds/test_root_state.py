@@ -23,6 +23,7 @@ NUMBERS = {
     "steps": 1.0,
     "error": 0.1,
     "exact": 1.0,
+    "labels": 1.0,
     "change": 0.1,
 }
 OUTPUTS = (
@@ -33,11 +34,9 @@ OUTPUTS = (
     "sketch",
     "samples",
     "rows",
-    "graph",
     "local",
     "trunk",
     "opt",
-    "grads",
     "gradient",
 )
 METHODS: dict[str, dict[str, Any]] = {

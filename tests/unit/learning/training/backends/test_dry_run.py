@@ -147,11 +147,12 @@ def test_batches_of_one_row_and_batchnorm_do_not_go_together():
 
 
 @pytest.mark.thorough
-def test_a_front_without_trained_parameters_needs_a_frozen_front():
+@pytest.mark.parametrize("backward", ["cut_gradient", "frozen_front"])
+def test_a_front_without_trained_parameters_lets_the_trunk_learn(backward):
     job = job_for("FrozenFront", "fcddt")
-    (problem,) = backend_for(job).preflight()
-    assert "set method.backward: frozen_front" in problem
-    first, last = trained(replace(job, method={**job.method, "backward": "frozen_front"}))
+    job = replace(job, method={**job.method, "backward": backward})
+    assert backend_for(job).preflight() == []
+    first, last = trained(job)
     assert torch.equal(first["first.weight"], last["first.weight"]) and not torch.equal(
         first["last.weight"], last["last.weight"]
     )
