@@ -800,8 +800,8 @@ class Worker:
             return OpErrored(compute, problem)
         finally:
             # A part of a cut model is chosen to fill its node, which leaves no room for the gaps in its heap.
-            is_cut = method_of(prepared.job).segments is not None
-            if is_cut and child_process.resident_bytes(os.getpid()) > TRIM_ABOVE_SHARE * self._setup.memory_bytes > 0:
+            is_cut = self._setup.memory_bytes and method_of(prepared.job).segments is not None
+            if is_cut and child_process.resident_bytes(os.getpid()) > TRIM_ABOVE_SHARE * self._setup.memory_bytes:
                 return_freed_memory()
             busy_s = clock() - started_at
             self._share.on_op_ended(compute.concurrent, busy_s)
