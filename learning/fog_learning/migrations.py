@@ -346,8 +346,9 @@ def convert_checkpoint(record: CheckpointRecord, job: JobFile, codebook: MethodC
     Raises:
         WireError: The record's fields match no known version.
     """
-    # A negative label marks a task that was rolled back to its start, so there is nothing to convert.
-    if record.format >= codebook.format or record.label < 0:
+    # A negative label marks a task that was rolled back to its start, so there is nothing to convert. Nor is there
+    # in version 4, whose decoder skips the fields that are gone.
+    if record.format >= 4 or record.label < 0:
         return record
     method, plan = resolve_method(job)
     try:
