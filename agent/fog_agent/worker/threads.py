@@ -154,7 +154,7 @@ def measure_speed_gauges(
 
 log = logging.getLogger(__name__)
 
-TRIM_ABOVE_SHARE: Final = 0.85
+TRIM_ABOVE_SHARE: Final = 0.9
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.
 
