@@ -84,10 +84,10 @@ def test_the_front_in_onnx_runtime_sends_and_evaluates_as_torch_does(home, kind,
     weights = full.run("split_init", "trunk", {}, {"part": 1})[0]
     assert not weights["local"]
 
-    sent = [
-        each.run("front_forward", "front-0", weights, {"slot": 0, "step": 7, "index": 0, "count": 1})[0]["rows"]
-        for each in (light, full)
-    ]
+    params = {"slot": 0, "step": 7, "index": 0, "count": 1}
+    outputs = [each.run("front_forward", "front-0", weights, params)[0] for each in (light, full)]
+    assert outputs[0].keys() == outputs[1].keys()
+    sent = [each["rows"] for each in outputs]
     torch.testing.assert_close(dict(as_weights(sent[0])), dict(sent[1]), atol=1 if method else 1e-4, rtol=1e-3)
 
     def evaluate(front, convert):

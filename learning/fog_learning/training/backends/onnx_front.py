@@ -133,7 +133,8 @@ class OnnxFrontBackend(BackendDefaults):
         else:
             labels = rows.y[index].astype(np.uint8 if self._spec.classes <= 256 else np.int32)
         packed = pack_for_cut("z", self._activations(rows, index, seeds), self._wire)
-        return {"rows": Arrays({**packed, "labels": labels})}, {"examples": examples, "labels": examples}
+        work = {} if piece else {"work": None}  # a frozen front keeps nothing between the pieces of a step
+        return {"rows": Arrays({**packed, "labels": labels}), **work}, {"examples": examples, "labels": examples}
 
     def _evaluate(self, rows: ArrayExamples, batch: int, inputs: Mapping[str, Any]) -> OpResult:
         size = rows_per_evaluation(self.job, prod(self._session.feature_shape))
