@@ -1,8 +1,7 @@
 """Converts checkpoints of earlier format versions, so that a job can resume after an upgrade.
 
-A job consists of tasks, such as a server and its trainers. A task's checkpoint holds the fields of its state machine
-("machine"), the commands that it had yet to carry out, and its spool, the sent messages that it may have to send again.
-The checkpoint's label is its round number. A trainer's slot is the number of its part of the training data.
+A task's checkpoint holds the fields of its state machine ("machine"), the commands that it had yet to carry out, and
+its spool. The checkpoint's label is its round number.
 
 Up to version 4, the trunk of `fcddt` stored some fields of the step that had just ended, which are skipped.
 
@@ -10,10 +9,10 @@ Versions 2 and 3 have the fields of version 4, except in compressed jobs of the 
 clusters, each led by a head) and of asynchronous ("buffered") rounds. There, each kind of task stored its channel, the
 state of the compression of models and updates, in a different form under the key "coding".
 
-Version 1 had five methods, whose roots (the tasks that close rounds) kept the job's history in their state. Such a
-checkpoint is converted by building a new task and copying in what had been learned: the weights, the optimiser state,
-the layers that a node keeps to itself, and the closed rounds. The round that was open is started again, so its messages
-are dropped. Every trainer repeats a round from the state with which it first began it.
+Version 1 had five methods, whose roots kept the job's history in their state. Such a checkpoint is converted by
+building a new task and copying in what had been learned: the weights, the optimiser state, the layers that a node keeps
+to itself, and the closed rounds. The round that was open is started again, so its messages are dropped. Every trainer
+repeats a round from the state with which it first began it.
 
 The strings in this module are field names as they were stored, so they keep an older vocabulary, in which "rating"
 means evaluation. The `field(name=...)` declarations of each machine give the current names.

@@ -1,11 +1,10 @@
 """Estimates the FLOPs of ops, from which the simulator derives their durations, and opens the backends that run them.
 
-An op is a named tensor computation such as `train`, and a backend holds the model and the data on which ops run. The
-ops really compute their values. Only their time is modelled.
+A backend holds the model and the data on which ops run. The ops really compute their values. Only their time is
+modelled.
 
-A job runs as tasks, such as a server and its trainers. A data task has a slot, one node's numbered part of the training
-data, and `roster_size` is the number of slots. A job trains either a model that its file describes, whose FLOPs can be
-calculated, or a Learner, the user's own training code, which is timed in a dry run.
+A job trains either a model that its file describes, whose FLOPs can be calculated, or a Learner, which is timed in a
+dry run.
 """
 
 from __future__ import annotations
@@ -167,7 +166,6 @@ def torch_backend(
     """Open the backend with the job's real ops, and return it with their costs.
 
     Args:
-        job: The job.
         slots: The slot of each data task.
         roster_size: The number of slots in the whole job.
         allow_models: The modules and factories that `model.import` may name.

@@ -1,8 +1,7 @@
 """The disk of a simulated node, which survives the node's processes and a power loss.
 
-It mainly holds the checkpoints of tasks, the parts of a job that run on this node, and replicas of other nodes'
-checkpoints. A checkpoint is a small record, labelled with its round or step, that lists blobs. A blob is immutable
-bytes, such as model weights, named by their digest.
+It mainly holds the checkpoints of this node's tasks, and replicas of other nodes' checkpoints. A checkpoint is a small
+record that lists blobs.
 """
 
 from __future__ import annotations

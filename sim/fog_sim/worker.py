@@ -1,13 +1,10 @@
-"""A worker of the simulator, the process that runs one job's tasks (such as a trainer or the server) on one node.
+"""A worker of the simulator.
 
-It runs the real `WorkerCore` in virtual time. That core does no I/O but returns effects, requests such as "publish
-this" or "run this op", and its `host` runs the tasks' state machines. An op is a named tensor computation, which a
-backend performs on the model and the data. The process, the disk and the duration of ops are modelled, but the ops
-really compute their values.
+It runs the real `WorkerCore` in virtual time. That core does no I/O but returns effects, and its `host` runs the tasks'
+state machines. The process, the disk and the duration of ops are modelled, but the ops really compute their values.
 
-The coordinator's assignment (`DesiredJob`) holds the job file and the placement table, which says where each task runs
-and which slot, or numbered part of the training data, it has. If nodes are in a radio cell, the base `station` may
-schedule their updates, or sum them over the `air` as analogue signals.
+The coordinator's assignment (`DesiredJob`) holds the job file and the placement table. If nodes are in a radio cell,
+the base `station` may schedule their updates, or sum them over the `air` as analogue signals.
 """
 
 from __future__ import annotations

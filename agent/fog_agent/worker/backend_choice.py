@@ -1,9 +1,9 @@
-"""Chooses and opens the backend of a worker, the process that runs one job's tasks on a real (not simulated) node.
+"""Chooses and opens the backend of a worker on a real (not simulated) node.
 
-A backend runs the job's ops, which are named tensor computations such as `train`. The choice depends on the job file,
-on the node's configuration (WorkerSetup), and on the DesiredJob, in which the coordinator says which tasks run here. A
-worker whose tasks need no torch starts with `PlainBackend`, which uses numpy. If a task arrives later that its backend
-cannot run, the backend calls `on_unfit`. The worker then exits, and is replaced by one that can.
+A backend runs the job's ops. The choice depends on the job file, on the node's configuration (WorkerSetup), and on the
+DesiredJob, in which the coordinator says which tasks run here. A worker whose tasks need no torch starts with
+`PlainBackend`, which uses numpy. If a task arrives later that its backend cannot run, the backend calls `on_unfit`. The
+worker then exits, and is replaced by one that can.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ MAX_CAMERA_THREADS: Final = 8
 def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     """Open the backend for the tasks that are placed on this node now.
 
-    Its preflight, the check of data, code and resources before the job starts, has not run yet.
+    Its preflight has not run yet.
 
     Raises:
         ConfigError: A library or a file that the backend needs is missing.
@@ -246,8 +246,8 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
 def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     """Wrap the backend so that it aggregates with the job's Strategy (the user's aggregation code), if it has one.
 
-    The Strategy runs only on the node of the root, the task that closes each round. Only an archive that the node
-    trusts becomes the Strategy's project folder. A path that the job names is never used.
+    The Strategy runs only on the node of the root. Only an archive that the node trusts becomes the Strategy's project
+    folder. A path that the job names is never used.
     """
     if job.strategy is UNSET or setup.backend != "torch":
         return backend

@@ -1,8 +1,7 @@
 """Stores the checkpoints of one job on this node's disk.
 
-A checkpoint consists of a small record and of blobs, the large values such as weights. A blob is named by the hash of
-its content, so checkpoints can share it. Each task of the job has its own checkpoints. A checkpoint's label is
-its round or step number, or -1 for the task's initial state.
+A checkpoint consists of a small record and of blobs. Checkpoints can share a blob. Each task of the job has its own
+checkpoints, and the label -1 stands for the task's initial state.
 
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (the record of a local task's checkpoint)

@@ -1,9 +1,7 @@
 """The effects (requests for I/O) that a host returns, and the messages that hosts exchange.
 
-A *host* runs the tasks of one job on one node, such as the server or a trainer. It does no I/O. Its *shell*, which is
-the worker process or the simulator, does that on its behalf. The *root* is the task whose checkpoints make a round
-final, such as the server of FedAvg. A checkpoint's *label* is its round or step number. Tensors appear only as refs: a
-`Blob` names encoded bytes by their digest, and a `Handle` names a value in this process.
+A *host* runs the tasks of one job on one node. It does no I/O. Its *shell*, which is the worker process or the
+simulator, does that on its behalf. Tensors appear only as refs.
 
 The `tag=` and `name=` strings are the names on the wire.
 """
@@ -84,8 +82,7 @@ class Persist(Struct, frozen=True):
 class SubscribeBroadcasts(Struct, frozen=True):
     """Subscribe to exactly these broadcasts of the job.
 
-    Each is a pair of the receiving role (a kind of task, such as trainer) and the publishing node. An empty node name
-    stands for any node.
+    Each is a pair of the receiving role and the publishing node. An empty node name stands for any node.
     """
 
     broadcasts: tuple[tuple[str, str], ...]
@@ -169,8 +166,7 @@ class Result(Struct, frozen=True, tag="Result"):
     personalised_models: (
         Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType
     ) = field(default=UNSET, name="own")
-    """For each slot (one node's numbered part of the training data), its personalised model, which also travels with
-    the message, or the reason why it is missing.
+    """For each slot, its personalised model, which also travels with the message, or the reason why it is missing.
     """
 
 

@@ -8,10 +8,8 @@ The sender of a message is the user that the broker authenticated. What a messag
 it agrees with that. Tests check the rows against the unions of message types, and against what the coordinator and the
 agent do with a message from each kind of sender.
 
-In the rows, a job's "table" is its placement of tasks (its server, trainers and so on) on nodes, and its "root" is the
-task whose checkpoints make a round final. Such a checkpoint is "safe" once another node, its "replica holder", has a
-copy. A "blob" is an encoded tensor that travels with a message. To "seal" means to protect cryptographically, and to
-"mark" means to authenticate with a MAC.
+In the rows, a job's "table" is its placement table. A checkpoint of the root is "safe" once its replica holder has a
+copy. To "seal" means to protect cryptographically, and to "mark" means to authenticate with a MAC.
 """
 
 from __future__ import annotations

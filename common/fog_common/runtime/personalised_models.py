@@ -1,13 +1,10 @@
 """Collects the nodes' personalised models at the end of a job (ADR 44). Does no I/O.
 
-Each task of a job, such as the server or a trainer, is a state machine that receives events and returns commands to its
-*host*, the runtime on its node. When the machine of the *root* task (the server) returns `Finish`, its host holds the
-command back and passes the task's events to a `ModelCollector`. On each node with data, a `ModelProvider` answers on
-behalf of the machine. None of this is checkpointed: a root that is restored finishes again, and so asks again.
+When the machine of the root returns `Finish`, its host holds the command back and passes the task's events to a
+`ModelCollector`. On each node with data, a `ModelProvider` answers on behalf of the machine. None of this is
+checkpointed: a root that is restored finishes again, and so asks again.
 
-A slot is one node's numbered part of the training data. Models appear only as refs, such as a `Blob` (encoded bytes
-named by their digest), and are computed by ops, the tensor computations that a machine requests by name. In op names,
-op inputs and wire tags, "own" means personalised, and "shared" is the global model.
+In op names, op inputs and wire tags, "own" means personalised, and "shared" is the global model.
 """
 
 from __future__ import annotations

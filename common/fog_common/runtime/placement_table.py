@@ -1,13 +1,11 @@
 """What one node knows of where a job's tasks run, and of which nodes hold the replicas of their checkpoints.
 
-A task is one instance of a role such as server or trainer, and a `Peer` is its row in the table. The coordinator sends
-each node a `Placement`, whose version number is the *view*. It is used by the *host*, the part of the job's worker
-process that runs the node's tasks. An *incarnation* numbers the successive worker processes of a job on a node, and a
-task is *live* while its worker is ready.
+The coordinator sends each node a `Placement`, in which a `Peer` is the row of one task. A task is *live* while its
+worker is ready.
 
-The *root* is the task whose checkpoints make a round final, and they are *safe* once they have been replicated.
-`Placement.buddies` maps each task to the node that holds its replicas. An *ingress peer* is a client that has no task
-but may send requests to tasks. Each of its processes may have a *session*, named `USER~SESSION`.
+The root's checkpoints are *safe* once they have been replicated. `Placement.buddies` maps each task to the node that
+holds its replicas. An *ingress peer* is a client that has no task but may send requests to tasks. Each of its processes
+may have a *session*, named `USER~SESSION`.
 """
 
 from __future__ import annotations
@@ -191,8 +189,8 @@ class PlacementTable:
     def address_of(self, node: str) -> Address | None:
         """Return the address of a node's host, or of a session of an ingress peer.
 
-        Return None if the table does not name it or gives no site (local network) for it. `Placement.places` has the
-        site and tier of the nodes and clients that have no task in the table.
+        Return None if the table does not name it or gives no site for it. `Placement.places` has the site and tier of
+        the nodes and clients that have no task in the table.
         """
         if (peer := self._peer_by_node.get(node)) is not None:
             return self.address(peer) if peer.site else None

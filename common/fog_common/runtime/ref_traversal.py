@@ -1,7 +1,6 @@
 """Finds and replaces the refs in nested data, such as a message or the state of a job's server or trainer.
 
-A ref stands for a value such as a model's weights. It is either a `Blob` (bytes named by their digest) or a `Handle` (a
-value in this process). The runtime needs this to checkpoint, send and garbage-collect the values.
+The runtime needs this to checkpoint, send and garbage-collect the values behind the refs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Stores the values and bytes that the refs of one process point to.
 
-A job's tasks, such as its server and its trainers, are state machines that refer to tensors only by refs, and leave the
-work on them to ops (named tensor computations). A `Handle` names a live value of one task, and a `Blob` names encoded
-bytes by their digest. A transient handle names a value that is never encoded, checkpointed or sent. Garbage collection
-drops whatever no task refers to any more.
+A `Handle` names a live value of one task, and a `Blob` names encoded bytes by their digest. A transient handle names a
+value that is never encoded, checkpointed or sent. Garbage collection drops whatever no task refers to any more.
 """
 
 from __future__ import annotations

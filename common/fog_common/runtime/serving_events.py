@@ -1,7 +1,6 @@
 """The additional events and commands of a task that serves a model for inference (ADR 32).
 
-A task is a state machine, which receives events and returns commands. The *host*, which runs it inside the job's worker
-process, delivers the former and performs the latter. A serving task takes no checkpoints. The `tag=` and `name=`
+The host delivers the events and performs the commands. A serving task takes no checkpoints. The `tag=` and `name=`
 strings are the names in the encoded form.
 """
 

@@ -1,10 +1,7 @@
 """Builds the summary and the full status of a job, which the coordinator shows to operators. It changes nothing.
 
-A job consists of tasks, such as one server and several trainers, and an *assignment* places one task on one node. A
-task with data has a *slot*, its numbered part of the training data; other tasks have a negative slot. The job's
-`roster` lists the node of each slot, and its `view` is the version of its placement. A task's `incarnation` numbers the
-worker process that runs it, and is 0 if none does. An `entry` is a job together with its parsed job file, round history
-and counters, and `core` is the coordinator's whole state. A `sealed` job encrypts its messages end to end.
+A task without data has a negative slot. A task's `incarnation` is 0 if no worker runs it. An `entry` is a job together
+with its parsed job file, round history and counters, and `core` is the coordinator's whole state.
 
 Some fields of the replies keep older names: `why` is the reason for the state, `headline` the primary metrics,
 `numbers` a round's metrics, `buddies` the holders of checkpoint replicas, `own_models` the personalised models, and

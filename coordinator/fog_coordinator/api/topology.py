@@ -1,9 +1,8 @@
 """Builds the aggregation tree that operators see, for a job, an unsubmitted job file, or the fleet.
 
 The nodes with data are its leaves, *cluster heads* aggregate the updates of their children, and the *root* aggregates
-all. An *assignment* places one such task on a node. A task with data has a *slot*, the number of its part of the data,
-and the job's `roster` lists the node of each slot. A task's `incarnation` is 0 unless a worker runs it. A node's tier
-is its kind (thing, edge, fog or cloud, from lowest to highest), and its site is its local network.
+all. A task's `incarnation` is 0 unless a worker runs it. From lowest to highest, the tiers are thing, edge, fog and
+cloud.
 """
 
 from __future__ import annotations

@@ -3,11 +3,9 @@
 The deadlines come from the functions that the coordinator itself acts on (`plan_recovery`, `drain_deadline` and
 `grace_deadline`), so a sentence says what will really happen.
 
-A job consists of tasks, and an *assignment* places one task on one node. The *root* is the task that closes the rounds,
-such as the FedAvg server. A task is *live* if it is believed to be running, in which case its `incarnation`, the number
-of its worker process, is not 0. It is `movable` unless its training data binds it to its node, and a `dataless_slot` is
-a trainer's place that has no such data. In a `lockstep` job all tasks must advance together, and a `sealed` one is
-encrypted end to end. *Preflight* is the check of data and code that each node makes before the job starts.
+A task is *live* if it is believed to be running, in which case its `incarnation` is not 0. It is `movable` unless its
+training data binds it to its node, and a `dataless_slot` is a trainer's place that has no such data. In a `lockstep`
+job all tasks must advance together.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """The coordinator's admission of jobs: choose the nodes with data, queue the job while they are busy, place its tasks.
 
-A *slot* is one node's numbered part of a job's training data, and the job's *roster* lists the node of each slot. The
-job's `method` (its algorithm, such as FedAvg) has *roles*, such as server and trainer. A *task* is one instance of a
-role, and an *assignment* places it on a node. A role is *bound* to a "slot", to the aggregation "tree" (cluster heads,
-which aggregate their children's updates), or is "free" to run on any node. The *root* is the task whose checkpoints
-make a round final, such as the FedAvg server.
+A role of the job's `method` is *bound* to a "slot" or to the aggregation "tree" (cluster heads, which aggregate their
+children's updates), or is "free" to run on any node.
 
 A job is WAITING while suitable nodes are missing, QUEUED while they are busy or lack memory, and PREPARING once it is
 placed. Throughout, `file` is the parsed job file, and `busy_nodes` maps each occupied node to the job that occupies it.

@@ -3,10 +3,9 @@
 A task with training data gets time to return after an outage, or to finish its round when its node *drains* (leaves in
 an orderly way). A *movable* task, one without data, gets neither.
 
-A worker's *incarnation* is a number that rises each time it is started. An assignment, the record of a task's node,
-holds the incarnation that runs the task, or 0 if the task is not live. An *instance* of a task is its run in one
-incarnation on one node. It is identified by the *view*, the version of the job's assignments, in which it went live.
-`rules` holds the coordinator's timeouts. This module does no I/O.
+An assignment holds the incarnation that runs the task, or 0 if the task is not live. An *instance* of a task is its run
+in one incarnation on one node. It is identified by the view in which it went live. `rules` holds the coordinator's
+timeouts. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Moves a job's tasks away from nodes that fail, or that drain (leave in an orderly way).
 
-An assignment records the node of one task. A task with a *slot*, a numbered part of the training data, normally waits
-for its node. The exception is an *inheritable* task, whose samples other nodes can read: a neighbour takes over its
-slot. Any other task is *movable*, including that of a slot without data (`Assignment.dataless_slot`, ADR 51):
+A task with a slot normally waits for its node. The exception is an *inheritable* task, whose samples other nodes can
+read: a neighbour takes over its slot. Any other task is *movable*, including that of a slot without data
+(`Assignment.dataless_slot`, ADR 51):
 
 - If its node drains, the worker on its *successor* node is prepared first, and then the task moves.
 - If its node has been gone for `move_after_s`, it resumes elsewhere from a replica of its newest checkpoint.
@@ -113,8 +113,7 @@ def move_tasks(
 def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
     """Before a job begins, move its root task off a node whose policy forbids the job's aggregation strategy.
 
-    The root is the task that makes each round final. Only nodes of the same tier (thing, edge, fog or cloud) without
-    other tasks of the job are tried, each once.
+    Only nodes of the same tier without other tasks of the job are tried, each once.
 
     Returns:
         A line for the job's log, or '' if the root stays.

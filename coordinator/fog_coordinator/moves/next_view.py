@@ -1,8 +1,7 @@
 """Computes the next version, or *view*, of a job's placement table: which tasks are live, and on which nodes.
 
-The table has an assignment for each task, and the coordinator sends it to the job's nodes. A worker's *incarnation*
-rises each time it is started, and a task whose assignment has incarnation 0 is not live. An *instance* of a task is its
-run in one incarnation on one node. This module does no I/O.
+The coordinator sends the table to the job's nodes. A task whose assignment has incarnation 0 is not live. An *instance*
+of a task is its run in one incarnation on one node. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -43,7 +42,6 @@ def update_table(
     Args:
         now: The coordinator's time.
         job: A placed job.
-        node_table: All nodes.
         rules: The coordinator's timeouts.
         busy: Maps each occupied node to the other job that occupies it.
         assignments: The assignments that may have to change. All others must be live, with no move or timeout pending.

@@ -1,8 +1,6 @@
 """Decides when, and from which checkpoint, a job's task resumes elsewhere after its node is gone.
 
-A checkpoint's *label* is the number by which a task's checkpoints are ordered, and a *replica* is its copy on another
-node. The *root* is the task whose checkpoints make a round final. An assignment records a task's node, and `rules`
-holds the coordinator's timeouts. This module does no I/O.
+`rules` holds the coordinator's timeouts. This module does no I/O.
 """
 
 from __future__ import annotations

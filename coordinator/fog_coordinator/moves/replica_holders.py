@@ -1,7 +1,6 @@
 """Chooses, for each task of a job, another node to keep a replica of its checkpoints in case its own node is lost.
 
-An assignment records a task's node, with that node's site (local network) and tier (thing, edge, fog or cloud). Its
-`incarnation` is 0 while no worker runs the task. This module does no I/O.
+An assignment's `incarnation` is 0 while no worker runs the task. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -206,8 +205,8 @@ def choose_replica_holders(
     """Choose, for each task that writes checkpoints (is "stateful"), another node of the job to hold their replica.
 
     A current holder stays for as long as it is usable. Otherwise nodes of the same site are preferred, and then those
-    with the best `disk_rank`, the same tier and the fewest replicas. For the root task, which makes each round
-    final, `disk_rank` matters more than the site.
+    with the best `disk_rank`, the same tier and the fewest replicas. For the root, `disk_rank` matters more than the
+    site.
 
     Args:
         job: The job, with its current holders.

@@ -1,11 +1,10 @@
 """Implements `topology: auto`: finds the best aggregation tree for a job, assigns its tasks and explains the choice.
 
 A tree maps each node to its parent, and its first key is the root. A head is an inner node, which averages the updates
-of its cluster; a tree without heads is a star. The leaves train on the slots, the numbered parts of the data, whose
-nodes `job.roster` lists.
+of its cluster; a tree without heads is a star. The leaves train on the slots, whose nodes `job.roster` lists.
 
-An assignment records the node of one task. Its `binding` says what ties the task there: a "slot", the "tree", or
-nothing ("free"). Throughout, `file` is the job file. This module does no I/O.
+An assignment's `binding` says what ties its task to its node: a "slot", the "tree", or nothing ("free"). Throughout,
+`file` is the job file. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Chooses the nodes of a job's free tasks and, in split learning, the cut at which its model is divided.
 
-A free task, such as a server, is not tied to a node's data. A data task trains on a slot, one node's part of the data,
-and the roster lists the node of each slot. The choice, called a plan, follows the planner's cost model if the costs are
-known, and otherwise the nodes' rank (`node_sort_key`) and memory. It is made at three points:
+A free task, such as a server, is not tied to a node's data. The choice, called a plan, follows the planner's cost model
+if the costs are known, and otherwise the nodes' rank (`node_sort_key`) and memory. It is made at three points:
 
 - `choose_placement` decides before the job starts.
 - `replan_before_start` decides again once the workers have measured their nodes and the model's blocks (groups of
@@ -47,8 +46,6 @@ def place_by_rank(
     spreads: bool = False,
 ) -> tuple[dict[str, Node], str | None]:
     """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
-
-    The tiers are the levels of the network: thing, edge, fog and cloud.
 
     If a task does not fit beside those placed before it, all tasks are placed together by a search, which is exact up
     to MAX_EXACT_ASSIGNMENTS combinations.

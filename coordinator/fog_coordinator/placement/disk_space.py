@@ -1,7 +1,6 @@
 """Estimates the disk space that a job with a large model needs, so that placement avoids nodes that lack it.
 
-Two nodes matter: that of the root, the task that aggregates the updates, and the replica holder, which keeps a copy of
-the root's checkpoints. This module does no I/O.
+Two nodes matter: that of the root, and the replica holder. This module does no I/O.
 """
 
 from __future__ import annotations

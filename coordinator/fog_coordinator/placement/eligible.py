@@ -1,11 +1,9 @@
-"""Decides whether a node may take one of a job's tasks. A task is one instance of a role, such as server or trainer.
+"""Decides whether a node may take one of a job's tasks.
 
 All parts of the coordinator that place or move tasks ask here, so that they agree. `refusals` returns every reason
 against, each with a fixed kind and a text for the user. An empty result means that the node is eligible.
 
-A node's profile is what it has announced about itself, such as its site (local network) and tier (thing, edge, fog or
-cloud). All of a job's tasks on one node share one worker process, whose incarnation number rises with each start. An
-assignment records the node of a placed task. This module does no I/O.
+A node's profile is what it has announced about itself. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Decides which model each node trains, in a job whose `models` section gives groups of nodes different models.
 
-The choice is made per slot, one node's numbered part of the training data, and the roster lists the node of each slot.
-A slot keeps the model that it got with its first node (ADR 44). This module does no I/O.
+The choice is made per slot. A slot keeps the model that it got with its first node (ADR 44). This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ from fog_learning.models.groups import model_group_of
 def group_for_slot(file: JobFile, slot: int, name: str, node: Node | None) -> str:
     """Return the model group of a new slot on node `name`, or an empty string for the job's default model.
 
-    A group can select nodes by tier (such as `edge` or `cloud`), site (local network) and labels. `node` is None if the
-    node was never seen, and those three are then empty.
+    A group can select nodes by tier, site and labels. `node` is None if the node was never seen, and those three are
+    then empty.
     """
     if node is None:
         return model_group_of(file, slot, name, "", "", {})

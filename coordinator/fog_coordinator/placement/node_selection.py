@@ -1,9 +1,7 @@
 """Selects the nodes for a new job, and builds its assignments, each of which puts one task on one node.
 
-A task is one instance of a role of the training method, such as trainer or server. A data task trains on a slot, a
-numbered part of the training data, and the roster lists the node of each slot. A free task, such as a server, is not
-tied to data. No tier (thing, edge, fog or cloud) is required for it: without a cloud node it goes to the best node
-without data, and failing that to a data node. This module does no I/O.
+A free task, such as a server, is not tied to data. No tier is required for it: without a cloud node it goes to the best
+node without data, and failing that to a data node. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -100,7 +98,7 @@ def best_node(
 ) -> Node | None:
     """Return the best node for a free task, or None.
 
-    The task's current `site` (local network) comes first, then `node_sort_key` decides.
+    The task's current `site` comes first, then `node_sort_key` decides.
     """
     data_nodes = set(data_nodes)
     return min(
@@ -140,8 +138,7 @@ def build_assignments(
 ) -> list[Assignment]:
     """Build the assignments of the data tasks on `nodes`, and of the free `tasks` on their nodes in `node_by_task`.
 
-    Every task gets the root, the task that makes each round final, as its parent. The inner nodes of an aggregation
-    tree are added later by `placement.tree`.
+    Every task gets the root as its parent. The inner nodes of an aggregation tree are added later by `placement.tree`.
     """
     assignments: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)

@@ -1,8 +1,7 @@
 """Builds a job's aggregation tree: which nodes head clusters, and which cluster each node belongs to. Does no I/O.
 
-A head averages its cluster's updates and sends the result up, towards the root task. The leaves are the slots, the
-numbered parts of the training data, whose nodes the roster lists. Each node has a site (its local network) and a tier
-(thing, edge, fog or cloud, from the lowest). The tree comes from one of three sources:
+A head averages its cluster's updates and sends the result up, towards the root. The leaves are the slots, whose nodes
+the roster lists. From the lowest, the tiers are thing, edge, fog and cloud. The tree comes from one of three sources:
 
 - `topology.parents` names every inner node.
 - `topology.layers` gives the tier of each layer's heads (`on`) and the size of its clusters.
@@ -112,7 +111,6 @@ def plan_tree(
     Args:
         topology: The job's `topology` section. The heads that `parents` names are used whatever `usable` and
             `max_clusters` say.
-        roster: The node of each data slot.
         nodes: All known nodes, by name.
         usable: The nodes that may head a cluster.
         root: The node of the job's root task.

@@ -5,11 +5,11 @@ This is Neurosurgeon (Kang et al. 2017), generalised to any number of segments. 
 takes the request, and helpers compute later segments. The model is given as an export, its ONNX files, whose `borders`
 are the cut points after each block.
 
-The latency is the sum, over the segments, of the transfer to the segment, the fixed overhead of one op (a call of a
-tensor computation), its blocks, and the transfer of the scores back to the entry. Each term is weighted by the fraction
-of rows that get that far, which early exits reduce. Energy counts busy cores (`core_w`, in watts) and the bytes at both
-ends of a transfer (`byte_j`, in joules per byte), but not idle power, because the nodes are on anyway. A price is a
-cost reduced to one number by the job's objective. The search itself is in `chain_search`.
+The latency is the sum, over the segments, of the transfer to the segment, the fixed overhead of one op, its blocks, and
+the transfer of the scores back to the entry. Each term is weighted by the fraction of rows that get that far, which
+early exits reduce. Energy counts busy cores (`core_w`, in watts) and the bytes at both ends of a transfer (`byte_j`, in
+joules per byte), but not idle power, because the nodes are on anyway. A price is a cost reduced to one number by the
+job's objective. The search itself is in `chain_search`.
 """
 
 from __future__ import annotations

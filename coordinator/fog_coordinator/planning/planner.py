@@ -1,9 +1,7 @@
 """Turns a job file and the available nodes into placement plans, best first. Costs are modelled, and there is no I/O.
 
-A training method consists of roles, such as trainer and server, and a task is one instance of a role. A data task runs
-on the node of a slot, a numbered part of the training data; the roster lists those nodes. A plan gives a node to each
-of the other, free tasks. It also picks one option: a way to run the method, such as a cut between two of the model's
-blocks (groups of layers) in split learning. Its price is its cost under the job's objective.
+A plan gives a node to each free task, which is one without data. It also picks one option: a way to run the method,
+such as a cut between two of the model's blocks in split learning. Its price is its cost under the job's objective.
 
 - With one free task, every candidate node is priced with every cut, so the choice is exact.
 - With several, every assignment is priced if there are few. Otherwise a greedy assignment is improved by moving one
@@ -210,8 +208,8 @@ def estimate_memory(file: JobFile, method: Method, block_reports: BlockReports =
 def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
     """Describe the job's model.
 
-    For a custom model or a Learner (the user's own training code), the blocks are those that a worker has reported. The
-    ModelSpec holds them in its field `told`.
+    For a custom model or a Learner, the blocks are those that a worker has reported. The ModelSpec holds them in its
+    field `told`.
     """
     if file.learner is not UNSET:
         blocks = tuple(
@@ -268,9 +266,6 @@ def best_plans(
     """Return the `keep` cheapest plans, or the reason why there is none.
 
     Args:
-        file: The job file.
-        method: The job's method.
-        roster: The node of each data slot.
         candidates: The nodes on which free tasks may run, in any number.
         keep: The maximum number of plans to return.
         block_reports: What a worker has measured of a custom model.

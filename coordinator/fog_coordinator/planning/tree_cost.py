@@ -1,8 +1,8 @@
 """Models the cost of one federated round over an aggregation tree, so that trees can be compared. Does no I/O.
 
 A node with children heads a cluster, to which its own trainer belongs. The model goes down each hop, and an update
-comes back. Hops that share their head's network interface, or the uplink of a site (a local network), queue behind each
-other. The round lasts as long as the slowest path from the root to a trainer and back.
+comes back. Hops that share their head's network interface, or the uplink of a site, queue behind each other. The round
+lasts as long as the slowest path from the root to a trainer and back.
 
 A node's `effective_facts` are its measured and declared properties, with defaults for the rest. Suffixes give units:
 `_s` seconds, `_bytes_s` bytes per second, `_j` joules and `_w` watts. `d2d` stands for device to device.
@@ -74,7 +74,7 @@ class TreeCosts:
     ) -> None:
         """`profiles` covers every node that a tree may contain, and `roster` the node of each data slot.
 
-        A slot is one trainer's part of the data. `assumed_links` describes the links that nobody measures.
+        `assumed_links` describes the links that nobody measures.
         """
         self.work = work
         self.profiles = {profile.node: profile for profile in profiles}

@@ -1,8 +1,7 @@
 """Makes the report on a model from the last evaluation of its job. Does no I/O.
 
-The numbers come from nodes, so one that is not plausible counts as unknown. An `entry` is a job together with its parsed
-job file, its method and its history of rounds. A *slot* is one node's numbered part of the data, and a *Learner* is
-training code that the user supplies.
+The numbers come from nodes, so one that is not plausible counts as unknown. An `entry` is a job together with its
+parsed job file, its method and its history of rounds.
 """
 
 from __future__ import annotations

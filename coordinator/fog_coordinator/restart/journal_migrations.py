@@ -1,7 +1,7 @@
 """Converts the rows of the journal, the coordinator's database, from earlier format versions. Does no I/O.
 
-A job of version 1 is recognised by its field `top`, the highest incarnation (start count) of its workers, and each of
-its rounds by the field `bytes`. The stored field `seats` holds a job's assignments of tasks to nodes.
+A job of version 1 is recognised by its field `top`, the highest incarnation of its workers, and each of its rounds by
+the field `bytes`. The stored field `seats` holds a job's assignments of tasks to nodes.
 
 Up to version 3, a job could read its data by the rules of release 0.2, count a module's blocks as release 0.3 did,
 train BatchNorm in several fronts without asking for that, and have the energy total of version 1.

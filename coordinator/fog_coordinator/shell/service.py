@@ -1,8 +1,8 @@
 """The coordinator's event loop. One thread reads the inbox queue, owns the core, and performs the core's effects.
 
 The core holds the state and makes all decisions, but does no I/O. It returns effects instead, which describe what to
-write to the journal (the coordinator's database) and what to send. The exchange sits between the core and the bus, the
-connection to the MQTT broker: it validates what arrives and encodes what is sent.
+write to the journal and what to send. The exchange sits between the core and the bus, the connection to the MQTT
+broker: it validates what arrives and encodes what is sent.
 
 Several coordinators may share a journal and a store of files. Then only the holder of a lease leads, and its term, a
 number that rises with each new leader, lets the nodes ignore former leaders.

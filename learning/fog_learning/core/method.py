@@ -5,10 +5,7 @@ folder, and nothing outside that folder imports it or compares with its name: an
 a field of the descriptor. The fields are public, so some keep older words: "rate" means evaluate, "cast" broadcast,
 "own" personalised, and "headline" primary metric.
 
-A method consists of roles, such as server and trainer. A task is one instance of a role, and runs a state machine. The
-root is the task that closes rounds, such as the server. A slot is a numbered part of the training data, held by one
-node. The plan is the job's parsed `method` section, an op is a named tensor computation, and a block is a top-level
-layer of a model. A Learner is a user's own training code.
+The plan is the job's parsed `method` section, and a block is a top-level layer of a model.
 """
 
 from __future__ import annotations

@@ -74,7 +74,6 @@ def load_dataset(
     """Load a data set, without scaling it.
 
     Args:
-        name: The name of the data set.
         paths: The agent's `datasets:` mapping from names to paths.
         env: The environment, from which FOGLEARN_DATA is read.
         options: How the files are read.

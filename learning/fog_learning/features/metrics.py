@@ -1,4 +1,4 @@
-"""Validates the metrics that a job file names, and checks that a Learner (a user's own training code) returns them.
+"""Validates the metrics that a job file names, and checks that a Learner returns them.
 
 A job with the built-in training loop names them in `evaluation.metrics`, and one with a Learner in `learner.metrics`.
 There a metric can be a formula over counts that are summed over the nodes, such as `tp / (tp + fn)`.
@@ -136,7 +136,6 @@ def missing_metrics(job: JobFile, evaluation: Metrics) -> list[str]:
     returned.
 
     Args:
-        job: The job.
         evaluation: The metrics of the Learner's `evaluate` in a dry run before the job starts, including `examples`.
 
     Returns:

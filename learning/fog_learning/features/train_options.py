@@ -1,7 +1,7 @@
 """Validates the optional keys of the job file's section `train`, such as `schedule` and `clip_norm`.
 
-Each learning method trains through its ops, which are named tensor computations, and not every training op supports
-every key. A key that an op would ignore is refused.
+Each learning method trains through its ops, and not every training op supports every key. A key that an op would ignore
+is refused.
 """
 
 from __future__ import annotations

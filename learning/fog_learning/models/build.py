@@ -101,7 +101,6 @@ def build_module(
     A range of a custom module comes from `keep_segment`.
 
     Args:
-        spec: The model.
         first: The index of the first block.
         last: The index after the last block, or None to build to the end.
         seed: The seed of the initial weights.

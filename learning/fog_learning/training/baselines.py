@@ -1,4 +1,4 @@
-"""Measures the trivial baselines of `core.evaluation.baselines` on a node's held-out rows (examples). Needs no torch."""
+"""Measures the trivial baselines of `core.evaluation.baselines` on a node's held-out rows. Needs no torch."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The built-in training loop, and `SupervisedLearner`, which offers it as a Learner (a job's own training class).
+"""The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
 
-The loop trains on one slot, a node's numbered part of the training data. Its `backend` holds the job's settings, the
-model and the rows (examples). A job with `model:` reaches the loop through fog_learning.training.ops, and a job with
-`learner:` through the class. Both call `train_round` and `_predict`, so their results are bit-identical.
+The loop trains on one slot. Its `backend` holds the job's settings, the model and the rows. A job with `model:` reaches
+the loop through fog_learning.training.ops, and a job with `learner:` through the class. Both call `train_round` and
+`_predict`, so their results are bit-identical.
 
 An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
 """
@@ -504,7 +504,6 @@ def run_optimizer_steps(
 
     Args:
         backend: Provides the job's training settings.
-        module: The module to train.
         batches: Pairs of inputs and targets.
         lr: One learning rate for all steps, or a list with one for each.
         optimizer_state: The state to continue from, which is updated in place. None starts a fresh optimiser.

@@ -1,7 +1,7 @@
 """The losses of the built-in training loop that a job may name, each with the metrics that go with it.
 
-B is the number of rows (examples) in a batch, and K the number of the model's outputs. The metrics are partial results:
-those of one node's rows, in a form that `evaluation_sums` can pool with those of other nodes.
+B is the number of rows in a batch, and K the number of the model's outputs. The metrics are partial results: those of
+one node's rows, in a form that `evaluation_sums` can pool with those of other nodes.
 """
 
 from __future__ import annotations

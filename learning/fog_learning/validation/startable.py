@@ -3,8 +3,7 @@
 These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so the reader
 of job files makes none of them.
 
-The job's method is its learning algorithm, and the plan is its parsed `method` section. A slot is one node's part of
-the training data, and a block is a top-level layer of the model.
+The plan is the job's parsed `method` section, and a block is a top-level layer of the model.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The records of closed (completed) rounds that the coordinator has not yet acknowledged. Does no I/O.
 
-The job's root task, such as the server of FedAvg, keeps this part of the job's history in its checkpoints. A
-checkpoint consists of a small record and of *blobs*, immutable bytes that are named by their digest. It is replicated
-to another node, its replica holder.
+The job's root keeps this part of the job's history in its checkpoints, which are replicated to another node.
 
 Guarantees:
 
@@ -64,7 +62,7 @@ class _Row(Struct, frozen=True, array_like=True, omit_defaults=True):
     """The index of the row's metric names in `_Rows.names`."""
     values: Annotated[tuple[AnyFloat, ...], Meta(max_length=MAX_ITEMS)]
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
-    """A bitmap of the slots (the nodes' numbered parts of the training data) that went into the round's model."""
+    """A bitmap of the slots that went into the round's model."""
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """A bitmap of the slots that client sampling left out, or whose updates were deferred to a later round."""
     codecs: CodecChanges = ()

@@ -1,9 +1,8 @@
 """An in-memory index of the checkpoints on this node's disk, and the rule for which of them are retained.
 
-The index covers the checkpoints of a job's local tasks (its server, trainers and so on) and the replicas of tasks on
-other nodes. A checkpoint is identified by its task and its *label*, which is a round or step number. Its tensors are
-stored as blobs, named by their digest. The *root* is the task whose checkpoints make a round final. In a *lockstep*
-learning method, all tasks must resume from the same label, so they retain more checkpoints.
+The index covers the checkpoints of a job's local tasks and the replicas of tasks on other nodes. A checkpoint is
+identified by its task and its label. In a *lockstep* learning method, all tasks must resume from the same label, so
+they retain more checkpoints.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
 """The checkpoint record that a `SaveCheckpoint` command makes durable, and its encoding.
 
-A task is one instance of a role in a job, such as the server or a trainer. Its logic is a state machine, which returns
-commands to the *host*, the runtime on its node. A record holds the machine's state, the commands that followed the
-`SaveCheckpoint` in answer to the same event, and the task's *spool* (sent messages that may have to be sent again).
+A record holds the state of a task's machine, the commands that followed the `SaveCheckpoint` in answer to the same
+event, and the task's spool.
 
-The state refers to tensors by refs. They are stored beside the record as *blobs*, which it names by their hashes. Only
-a *transient handle*, a ref to a value that lives in one process, is stored without its value. The *root* is the task
-whose checkpoints make a round final, and a checkpoint of it is *safe* once it has been replicated to another node, or
-at once if no replica is kept.
+The state refers to tensors by refs. They are stored beside the record as blobs, which it names by their hashes. Only a
+*transient handle*, a ref to a value that lives in one process, is stored without its value. A checkpoint of the root is
+*safe* once it has been replicated to another node, or at once if no replica is kept.
 """
 
 from __future__ import annotations
@@ -65,7 +63,7 @@ class Program(Struct, frozen=True):
     broadcasts_to: dict[str, tuple[str, ...]] | None = None
     """For each role, the roles to which its tasks may broadcast. None allows every pair."""
     lockstep: bool = False
-    """Whether all tasks must resume from checkpoints with the same label (round or step number)."""
+    """Whether all tasks must resume from checkpoints with the same label."""
     serves: bool = False
     """Whether the job serves a model. Its tasks have no rounds or checkpoints, so a message stays valid even if tasks
     have moved to other nodes since it was sent.
@@ -107,10 +105,10 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
     """One checkpoint of one task.
 
     `machine`, `pending_commands` and `spool` are msgpack encodings of typed structs, whose refs are blobs or transient
-    handles. `label` is the round or step number. It is -1 if a rollback took the task back to its start, which needs no
-    state. `job_now` and `wake_at` (the pending timer) count the seconds for which the job has run. For a root task,
-    `rounds` encodes the completed rounds that the coordinator has not acknowledged. `blobs` includes the pages, which
-    are the blobs that hold older rounds and older spooled messages (`spool_pages`).
+    handles. `label` is -1 if a rollback took the task back to its start, which needs no state. `job_now` and `wake_at`
+    (the pending timer) count the seconds for which the job has run. For a root task, `rounds` encodes the completed
+    rounds that the coordinator has not acknowledged. `blobs` includes the pages, which are the blobs that hold older
+    rounds and older spooled messages (`spool_pages`).
 
     The `name=` strings are the field names on the disk.
     """

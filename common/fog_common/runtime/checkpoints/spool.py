@@ -1,9 +1,8 @@
-"""The spool of a job's task, such as a trainer: the sent messages that it keeps for resending. Does no I/O.
+"""The spool of a job's task: the sent messages that it keeps for resending. Does no I/O.
 
-A message sent with `Send(keep=label)` stays in the spool until the job's root task (such as the server of FedAvg) has a
-safe, that is replicated, checkpoint with that label (round or step number) or a later one. The spool is part of the
-sender's checkpoints, so it survives a crash. A message holds tensors only as refs, here to *blobs*: immutable bytes
-that are named by their digest.
+A message sent with `Send(keep=label)` stays in the spool until the job's root has a safe, that is replicated,
+checkpoint with that label or a later one. The spool is part of the sender's checkpoints, so it survives a crash. A
+message holds tensors only as refs to blobs.
 
 If the root or the node that holds its replicas is cut off, no checkpoint becomes safe for a long time. Three rules keep
 the spool cheap even then:

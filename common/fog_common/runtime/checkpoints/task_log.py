@@ -1,4 +1,4 @@
-"""Numbered entries that a job's task, such as a trainer, keeps on its node's disk apart from checkpoints (ADR 50).
+"""Numbered entries that a job's task keeps on its node's disk apart from checkpoints (ADR 50).
 
 This is storage for binary data that must survive a crash, and not a log of text for people.
 """

@@ -4,9 +4,8 @@ Both the sending and the receiving node check. The job says how far rows may go 
 (`RowTerms`): allow lists for sending and receiving, and the right to see other nodes' rows (`sees`). The rules
 themselves are in `fog_common.wire.data.consent`.
 
-A *slot* is one node's numbered part of the training data, and a row's *owner* is the slot that it came from. The
-placement table is the coordinator's list of the job's tasks (server, trainers and so on). It gives each one's node,
-slot and site (local network), and each node's terms.
+A row's *owner* is the slot that it came from. The placement table gives each task's node, slot and site, and each
+node's terms.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Sessions that let several processes of one client send requests to a job's tasks at the same time. Does no I/O.
 
-Such a client, an *ingress peer*, runs no task of the job, but the placement table (the coordinator's list of who takes
-part in the job) allows it to send requests. All its sessions share its one entry in the table. Messages travel in
-frames (MQTT payloads), which the *endpoint*, the reliable transport, reassembles and acknowledges.
+Such a client, an *ingress peer*, runs no task of the job, but the placement table allows it to send requests. All its
+sessions share its one entry in the table. Messages travel in frames (MQTT payloads), which the *endpoint*, the reliable
+transport, reassembles and acknowledges.
 
 A *call* is one request with its reply. A session prefixes each frame with its id and the number of its current call.
 This node knows it as the peer `USER~SESSION`, where the user is the one that the broker authenticated, and replies to

@@ -1,8 +1,8 @@
 """Keeps the blobs (encoded tensors) of the last messages that a job's worker has received. Does no I/O.
 
-A task, such as a trainer, that comes back after an outage is often sent its last message again, because the sender
-cannot tell whether the task still has it. If the blobs are still here, they need not cross the link a second time. Only
-blobs that are named by their hash can be recognised again.
+A task that comes back after an outage is often sent its last message again, because the sender cannot tell whether the
+task still has it. If the blobs are still here, they need not cross the link a second time. Only blobs that are named by
+their hash can be recognised again.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """Tracks the messages that a host, the runtime of one job on one node, has sent until they are acknowledged.
 
-The host's tasks (its server, trainers and so on) send by returning a `Send` command, or a `Broadcast` to all tasks of a
-role. The *endpoint*, the reliable transport, moves the bytes. This module remembers which command each message came
-from, so that the message can be superseded, cancelled, retried or timed. With the flag `latest`, a message supersedes
-the earlier ones of its type to the same receiver. With `newest=n`, only the n newest are kept.
+The host's tasks send by returning a `Send` command, or a `Broadcast` to all tasks of a role. The *endpoint*, the
+reliable transport, moves the bytes. This module remembers which command each message came from, so that the message can
+be superseded, cancelled, retried or timed. With the flag `latest`, a message supersedes the earlier ones of its type to
+the same receiver. With `newest=n`, only the n newest are kept.
 
-"The table" is the coordinator's placement of tasks on nodes. A message refers to tensors by refs, and a *blob* is a ref
-to an encoded tensor that travels with the message.
+"The table" is the placement table.
 """
 
 from __future__ import annotations
@@ -131,8 +130,7 @@ class HostOutbox:
     def broadcast(self, now: float, task: str, broadcast: Broadcast, scope: str, members: dict[str, Address]) -> int:
         """Publish a task's message once for all `members`, which maps nodes to addresses.
 
-        `scope` is a site (a local network), or `all` if the message must reach other sites. Return the bytes of its
-        tensors.
+        `scope` is a site, or `all` if the message must reach other sites. Return the bytes of its tensors.
         """
         key = self._register(task, broadcast, broadcast.latest, broadcast.role)
         self._unacked_members[key] = set(members)
@@ -312,7 +310,7 @@ class HostOutbox:
     def count_spooled_in_flight(self, task: str, to: str) -> int:
         """Count the task's unacknowledged messages to that receiver that come from its spool.
 
-        The spool is the task's durable queue for resending, which holds the messages that were sent with `keep`.
+        The spool holds the messages that were sent with `keep`.
         """
         return sum(
             sender == task and isinstance(sent, Send) and sent.to == to and sent.keep is not None

@@ -1,4 +1,4 @@
-"""Buffers the messages to those tasks of a job, such as trainers, that have fallen silent. Does no I/O.
+"""Buffers the messages to those tasks of a job that have fallen silent. Does no I/O.
 
 A task is *silent* if the coordinator has declared its node dead but has not moved the task. The node may return with
 the task unchanged, and the task then gets the buffered messages. A new instance of the task needs none of them, because

@@ -1,14 +1,7 @@
 """Performs a task's commands in order, and holds back its messages until the checkpoint before them is durable.
 
-A task, such as a job's server or a trainer, is a state machine that returns commands (see
-`fog_common.runtime.machine`). This module is part of the *host*, which runs a job's tasks on one node and leaves all
-I/O to its *shell*, the worker process or the simulator. A machine works on tensors by requesting ops (named
-computations), and holds them as refs: a `Blob` names encoded bytes, and a `Handle` a value in this process. A
-*transient* handle is never stored or sent.
-
-The *root* is the task whose checkpoints make a round final. A *label* is a checkpoint's round or step number. A task's
-*spool* holds the messages that it has sent with `keep`, which may have to be sent again. Its *replica holder* is the
-node that keeps a copy of its checkpoints, according to the coordinator's placement table.
+The host leaves all I/O to its *shell*, the worker process or the simulator. A *transient* handle is never stored or
+sent.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Frees the tensors that a host (the runtime of one job on one node) no longer needs, by mark and sweep.
 
-The job's tasks, such as its server and trainers, are state machines that reach tensors through refs. A `Handle` names a
-live value of one task, and a `Blob` names encoded bytes by their digest. Every place in the host that can hold a ref
-must be listed in `collect_garbage`.
+Every place in the host that can hold a ref must be listed in `collect_garbage`.
 """
 
 from __future__ import annotations

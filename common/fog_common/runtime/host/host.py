@@ -1,13 +1,10 @@
 """The host, which runs one job's tasks on one node.
 
-A task is one instance of a role, such as the server or a trainer. It is a state machine that receives events and
-returns commands, and `fog_common.runtime.machine` describes what the host promises to it. A machine requests ops (named
-tensor computations), and holds tensors only as refs: blobs (encoded bytes) or handles (values in this process).
+A task is a state machine, and `fog_common.runtime.machine` describes what the host promises to it.
 
-The coordinator's placement table assigns tasks to nodes, and its version number is the *view*. The *root* is the task
-whose checkpoints make a round final. A checkpoint has a *label*, its round or step number, and is *safe* once it has
-been replicated to another node. Until the root has a safe checkpoint that covers an update, its sender keeps it in a
-*spool*. The *endpoint* is the reliable transport, which sends messages as frames (MQTT payloads).
+A checkpoint is *safe* once it has been replicated to another node. Until the root has a safe checkpoint that covers an
+update, its sender keeps it in a spool. The *endpoint* is the reliable transport, which sends messages as frames (MQTT
+payloads).
 
 The host does no I/O. A *shell*, which is the live worker or the simulator, calls its `on_…` handlers with `now`, the
 shell's monotonic time in seconds. The shell then performs the effects from `take_effects()` in order, and reports their
@@ -199,7 +196,6 @@ class Host:
 
         Args:
             me: The address of this worker.
-            job: The job's id.
             incarnation: The number of this worker process among the job's workers on this node, from 1.
             program: The method's machines, messages and options.
             build: Builds the initial machine of a task.
@@ -478,7 +474,7 @@ class Host:
         return self._host_state.root_safe_label
 
     def row_permissions(self) -> RowPermissions:
-        """Return between which slots (the nodes' numbered parts of the training data) raw rows may move now."""
+        """Return between which slots raw rows may move now."""
         return self._host_state.consent_gate.row_permissions(self._host_state.table)
 
     @property

@@ -1,11 +1,9 @@
 """Decides whether each message that reaches a host is delivered, parked for later or refused.
 
-A *host* runs one job's tasks on one node, and a task is one instance of a role such as server or trainer. Messages
-arrive through the *endpoint*, the reliable transport, and carry their tensors as *blobs*, bytes named by their digest.
+Messages arrive through the *endpoint*, the reliable transport, and carry their tensors as blobs.
 
-The placement table says which node runs each task, and its version number is the *view*. An *incarnation* numbers the
-worker processes of a job on one node. The sender of a message is the node that the broker authenticated. Nothing in a
-message but its view is trusted until the table confirms that this node may send it.
+The sender of a message is the node that the broker authenticated. Nothing in a message but its view is trusted until
+the table confirms that this node may send it.
 
 A message that needs a newer table, or whose receiver has not started yet, is *parked* within its node's quota (see
 `ParkedMessages`) and examined again later. A message is refused for these reasons:
@@ -20,9 +18,8 @@ A message that needs a newer table, or whose receiver has not started yet, is *p
 - `malformed`: it cannot be decoded, or refers to blobs that did not come with it.
 - `no_consent`: it carries raw data rows that may not move here.
 
-Every header also carries the label (round or step number) of the newest safe, that is replicated, checkpoint of the
-*root*, the task whose checkpoints make a round final. That label is trusted only from the root's node and from the
-nodes of this node's parent tasks (`PlacementTable.upstream_nodes`).
+Every header also carries the label of the newest safe, that is replicated, checkpoint of the root. That label is
+trusted only from the root's node and from the nodes of this node's parent tasks (`PlacementTable.upstream_nodes`).
 
 Messages between hosts carry checkpoints. A replica must come from the task's node, and this node must be its replica
 holder. A `Fetch`, the request for the checkpoint of a task that has moved, must come from the node that now has the

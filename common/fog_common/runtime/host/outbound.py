@@ -1,12 +1,10 @@
 """Routes what a host's tasks send: messages, broadcasts and the job's result.
 
-A *host* runs one job's tasks on one node. A task is one instance of a role such as server or trainer, and a `Peer` is
-its entry in "the table", the coordinator's placement of tasks on nodes. A message refers to tensors by refs. Every
-handle (a ref to a value in this process) is encoded as a blob (bytes that can travel) here.
+A `Peer` is a task's entry in "the table", the placement table. Every handle in a message is encoded as a blob here.
 
-The *root* is the task whose checkpoints make a round final. A message with `keep`, a round or step number, also goes
-into the sender's *spool*. From there it can be sent again until the root has a safe (replicated) checkpoint with that
-number as its label. A message with `latest` is made obsolete by a newer one of its type to the same receiver.
+A message with `keep`, a label, also goes into the sender's spool. From there it can be sent again until the root has a
+safe (replicated) checkpoint with that label. A message with `latest` is made obsolete by a newer one of its type to the
+same receiver.
 """
 
 from __future__ import annotations

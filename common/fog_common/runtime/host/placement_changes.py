@@ -1,13 +1,10 @@
 """Applies the coordinator's placement tables to a host: starts, stops and restores tasks, and tells them of others.
 
-A *host* runs one job's tasks on one node. A task is a state machine in a role such as server or trainer. A table
-assigns tasks to nodes, with one `Peer` for each task, and its version number is the *view*. An *instance* is a task on
-one worker process (numbered by `incarnation`) since one placement (the view `since`). A task is *silent* if the table
-lists it as not live but has not moved it.
+A table has one `Peer` for each task. An *instance* is a task on one worker process (numbered by `incarnation`) since
+one placement (the view `since`). A task is *silent* if the table lists it as not live but has not moved it.
 
-The *root* is the task whose checkpoints make a round final. A checkpoint has a *label*, its round or step number, and
-stores its tensors as blobs. It is *safe* once it has been replicated to another node. A task's *spool* holds the sent
-messages that no safe checkpoint of the root covers yet.
+A checkpoint is *safe* once it has been replicated to another node. A task's spool holds the sent messages that no safe
+checkpoint of the root covers yet.
 
 `PlacementHandler.apply_placement` takes these steps, whose order matters:
 

@@ -1,8 +1,6 @@
 """The part of a host that is used only by jobs that serve a model for inference.
 
-A *host* runs one job's tasks on one node, inside the job's worker process. A task is a state machine: the host posts
-events to it, performs the commands that it returns, and emits responses for the worker to send. A placement is the
-coordinator's assignment of tasks to nodes.
+The host posts events to a task, performs the commands that it returns, and emits responses for the worker to send.
 """
 
 from __future__ import annotations

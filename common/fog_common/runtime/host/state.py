@@ -1,12 +1,9 @@
 """The state that the parts of a host share: its tasks, its placement table, queued events and pending effects.
 
-A *host* runs one job's tasks on one node. A task, such as the server or a trainer, is a state machine that requests ops
-(named tensor computations) and holds tensors as refs, such as blobs (encoded bytes). An *effect* is I/O that the host
-asks the worker process or the simulator to perform. The *endpoint* is the reliable transport between nodes.
+The *endpoint* is the reliable transport between nodes.
 
-The placement table assigns tasks to nodes, and its version number is the *view*. The *root* is the task whose
-checkpoints make a round final. A checkpoint has a *label*, its round or step number, and is *safe* once it has been
-replicated to another node. A task's *spool* holds the sent messages that no safe checkpoint of the root covers yet.
+A checkpoint is *safe* once it has been replicated to another node. A task's spool holds the sent messages that no safe
+checkpoint of the root covers yet.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Passes events to a task's state machine, and contains the damage if a step raises an exception.
 
-A task is one participant of a job, such as its server or a trainer. Its logic is a pure state machine (`task.machine`),
-whose step takes one event and returns commands. The host, which runs a job's tasks on one node, makes every step
-through this module. `task.peer` has the task's name (`peer.task`), role and node.
+The host makes every step of a task's state machine (`task.machine`) through this module.
 
 After an exception, the machine is rebuilt as it was before the step, by replaying its earlier events. What happens next
 depends on the event:
@@ -66,8 +64,8 @@ class MachineStepper:
     def _step_collection(self, now: float, task: RunningTask, event: Event) -> bool:
         """Offer the event to the final collection of personalised models. Return whether that has consumed it.
 
-        At the end of some jobs, the root (the task that leads the job) gathers each node's personalised model. The root
-        then has a `collector`, and each task that holds such a model answers through a `model_provider`.
+        At the end of some jobs, the root gathers each node's personalised model. The root then has a `collector`, and
+        each task that holds such a model answers through a `model_provider`.
         """
         host_state = self._host_state
         policy = self._host_state.program.collection_policy

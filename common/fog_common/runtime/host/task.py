@@ -1,9 +1,7 @@
 """What a host, which runs one job's tasks on one node, keeps for each running task.
 
-A task is one participant of the job, such as its server or a trainer. Its logic is a pure state machine (a `Machine`),
-which takes events and returns commands, for example to send a message or to run an op (a tensor computation). The
-*root* is the task whose checkpoints make a round final. The machine's clock is *job time*, which is stored in each
-checkpoint and continues from there after a restore.
+The clock of a task's machine is *job time*, which is stored in each checkpoint and continues from there after a
+restore.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Shrinks the replica of a checkpoint, the copy that is sent to another node (its *holder*). Does no I/O.
 
-A checkpoint consists of a record, which has the encoded state of one task of a job, and of blobs (encoded
-tensors, named by their hash). Its *label* is its round or step number.
-
 A task may offer a smaller state for the replica, which the record has in `replica_machine`. Such a replica
 travels as a delta against the *base*, the last replica that the holder has confirmed. The record is compressed with the
 base as the zlib dictionary, and the blobs that the base already has are not sent. See ADR 40.

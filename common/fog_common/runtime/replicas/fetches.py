@@ -1,10 +1,8 @@
-"""Fetches the newest checkpoint of a task (a job's server or trainer, say) that has moved to this node.
+"""Fetches the newest checkpoint of a task that has moved to this node.
 
-The coordinator's placement table says where each task runs, and its version number is called the *view*. The host,
-which runs the job's tasks on this node, first asks the node that the table names, which ran the task before. If that
-node has no checkpoint or does not answer in time, the host asks the task's replica holder (the node that keeps copies
-of its checkpoints), and then again the nodes that did not answer. A task starts from scratch only if all of them have
-said that they have no checkpoint.
+The host first asks the node that the placement table names, which ran the task before. If that node has no checkpoint
+or does not answer in time, the host asks the task's replica holder, and then again the nodes that did not answer. A
+task starts from scratch only if all of them have said that they have no checkpoint.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Copies the checkpoints of a job's tasks (its server or trainers, say) from this node to other nodes.
+"""Copies the checkpoints of a job's tasks from this node to other nodes.
 
-The coordinator's placement table, whose version number is the *view*, may name one other node as a task's *replica
-holder*. If the task's node is lost, the task continues from the copy (the replica) there. A checkpoint consists of a
-record and of blobs (encoded tensors, named by their digest), and its *label* is its round or step number.
+The placement table may name one other node as a task's *replica holder*. If the task's node is lost, the task continues
+from the replica there.
 """
 
 from __future__ import annotations

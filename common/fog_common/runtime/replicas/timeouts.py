@@ -1,8 +1,8 @@
 """Timeouts for transfers of checkpoints, which are extended for as long as the transfer makes progress.
 
-This node waits for another one either to send the checkpoint of a task (a job's server or trainer, say), or to store a
-copy of one. It gives up if the other node neither finishes nor transfers `MIN_PROGRESS_BYTES` within `TIMEOUT_S`. Time
-without a connection to the broker does not count.
+This node waits for another one either to send the checkpoint of a task, or to store a copy of one. It gives up if the
+other node neither finishes nor transfers `MIN_PROGRESS_BYTES` within `TIMEOUT_S`. Time without a connection to the
+broker does not count.
 """
 
 from __future__ import annotations

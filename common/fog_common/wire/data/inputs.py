@@ -1,9 +1,7 @@
 """Describes the meaning and the scale (the normalisation) of a model's inputs and outputs.
 
 Before a job begins, each worker reports an `ExampleSummary` of its data. From these, the coordinator fixes the job's
-`Inputs` for all nodes. A *slot* is one node's numbered part of the training data. A *source* is a slot of a job whose
-nodes hold different features of the same examples. A *Learner* is training code that the user supplies. A *sealed* job
-encrypts its messages end to end.
+`Inputs` for all nodes. A *source* is a slot of a job whose nodes hold different features of the same examples.
 """
 
 from __future__ import annotations

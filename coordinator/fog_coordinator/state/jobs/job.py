@@ -1,10 +1,7 @@
 """A job as the coordinator knows it, which is also its row in the journal, the coordinator's database.
 
-A job trains or serves a model. It consists of tasks, each an instance of a role such as `server` or `trainer`. Its
-*table* says which task runs on which node, and the *view* is the table's version. A *slot* is one node's numbered part
-of the training data. The *root* is the task whose checkpoints make a round final, such as the FedAvg server. A worker
-is the process that runs the job's tasks on one node, and its *incarnation* rises each time it is started. A task is
-*live* while a worker runs it, and its *successor* is the node to which it is about to move.
+A job trains or serves a model. Its *table* says which task runs on which node. A task is *live* while a worker runs it,
+and its *successor* is the node to which it is about to move.
 
 Where a field has `name=`, that is its name in the journal.
 """
@@ -524,8 +521,7 @@ class Job(Struct, dict=True):
     def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
         """Return the current table, as nodes receive it.
 
-        `locations` gives the site (local network) and tier (such as `edge`) of nodes that it names but that have no
-        task.
+        `locations` gives the site and tier of nodes that it names but that have no task.
         """
         task_nodes = {assignment.node for assignment in self.assignments}
         checkpoint_sources = {

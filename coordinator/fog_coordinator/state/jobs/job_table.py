@@ -1,9 +1,7 @@
 """The jobs that the coordinator remembers: one entry per job, with its history, log and counters.
 
-The `JobTable` of all jobs is loaded from the *journal*, the coordinator's durable database. Each job also has a
-*placement table*, which assigns its tasks to nodes, and the *view* is that table's version. To *reconcile* a job is to
-bring its placement table up to date. A coordinator that has lost its journal *adopts* jobs from the tables that their
-nodes still have.
+The `JobTable` of all jobs is loaded from the journal. To *reconcile* a job is to bring its placement table up to date.
+A coordinator that has lost its journal *adopts* jobs from the tables that their nodes still have.
 """
 
 from __future__ import annotations

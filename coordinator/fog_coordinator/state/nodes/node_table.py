@@ -1,11 +1,11 @@
 """All nodes that the coordinator knows, and the events that change their state.
 
-An agent's *announcement* carries the node's profile (its hardware, software, tier such as `edge`, and site, or local
-network), and a nonce that identifies its connection. An operator's *record* of a node overrides its tier and site.
-*Presence* messages say that a connection has begun or ended, and *heartbeats* report on the node's workers.
+An agent's *announcement* carries the node's profile (its hardware, software, tier and site), and a nonce that
+identifies its connection. An operator's *record* of a node overrides its tier and site. *Presence* messages say that a
+connection has begun or ended, and *heartbeats* report on the node's workers.
 
-This module does no I/O. Changes are returned as rows for the journal, the coordinator's database. Clearing a node's
-`last_desired_content` makes the coordinator tell it again what it should run.
+This module does no I/O. Changes are returned as rows for the journal. Clearing a node's `last_desired_content` makes
+the coordinator tell it again what it should run.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Describes the FLOPs, bytes and memory that a learning method requires, so that the coordinator can choose nodes.
 
-That choice is called placement. A method has roles, such as server and trainer, and a task is one instance of a role. A
-slot is one node's part of the training data, and an op is one tensor computation that a task dispatches. A `ModelSpec`
-describes a model as blocks (top-level layers), and has a `factory` if the model is a user's own code.
+That choice is called placement. A `ModelSpec` describes a model as blocks (top-level layers), and has a `factory` if
+the model is a user's own code.
 
 Training repeats a cycle, which is a sequence of phases. In a phase, all tasks of one role compute in parallel and then
 send. The next phase begins when the slowest message has arrived. FLOPs are counted as in `fog_learning.models.layers`,

@@ -1,8 +1,7 @@
 """Estimates the memory and disk space that training needs for a large model, counted in copies of the model.
 
-The coordinator uses this to choose nodes for a job's tasks, such as its trainers and its root (the server that makes
-each round's model). A `ModelSpec` has a `factory` if the model is a user's own torch module. `python -m bench --only
-large` compares the estimates with live workers.
+The coordinator uses this to choose nodes for a job's tasks. A `ModelSpec` has a `factory` if the model is a user's own
+torch module. `python -m bench --only large` compares the estimates with live workers.
 """
 
 from __future__ import annotations

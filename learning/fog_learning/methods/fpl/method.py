@@ -3,8 +3,7 @@
 It is a form of vertical federated learning. Several sources, the nodes with data, see the same examples, and a layer
 learns how to weigh them. Each source runs its own copy of the model's first blocks of layers, called its branch. The
 junction layer is fully connected, from the features of all sources to the input of the next block. The features of an
-absent source count as 0. The protocol and its ops (named tensor computations) are those of
-`fog_learning.methods.vertical`.
+absent source count as 0. The protocol and its ops are those of `fog_learning.methods.vertical`.
 """
 
 from __future__ import annotations

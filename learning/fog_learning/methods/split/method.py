@@ -2,8 +2,8 @@
 
 Several sources, the nodes with data, see different features of the same examples. Each source runs the model's first
 blocks of layers, and the first shared block takes their concatenated outputs. That block's input width depends on the
-number of sources, so this number cannot change. The protocol and its ops (named tensor computations) are those of
-`fog_learning.methods.vertical`, where the role that joins the outputs is called the junction.
+number of sources, so this number cannot change. The protocol and its ops are those of `fog_learning.methods.vertical`,
+where the role that joins the outputs is called the junction.
 """
 
 from __future__ import annotations

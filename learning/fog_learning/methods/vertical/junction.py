@@ -1,12 +1,9 @@
 """The junction of vertical federated learning, which joins the sources' features and drives the job's other tasks.
 
-Several sources see different views (sets of features) of the same examples. Each `source` is known by its number, its
-slot, and runs its own copy of the model's first blocks of layers, called its branch. The junction joins the branches'
-outputs and computes the first segment of the shared blocks. Later segments may run on other nodes (`segment`). Each of
-these participants is a task, and holds its parameters and their optimiser state.
-
-The junction is a state machine that turns events into commands. It holds only refs (references) to tensors, and asks
-its worker to run ops, named tensor computations, on them. A handle is a ref to a value in this process.
+Several sources see different views (sets of features) of the same examples. Each `source` has a slot, and runs its own
+copy of the model's first blocks of layers, called its branch. The junction joins the branches' outputs and computes the
+first segment of the shared blocks. Later segments may run on other nodes (`segment`). Each of these participants is a
+task, and holds its parameters and their optimiser state.
 
 This is one step with p sources, B examples, and activations z, of which an example has Z or Z' values:
 

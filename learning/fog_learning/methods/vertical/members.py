@@ -1,15 +1,12 @@
 """The state machines of the sources and segments, the members that the junction leads in vertical federated learning.
 
 A source runs its own copy of the model's first blocks of layers (its branch) on its view, the features that its node
-has of each example. It is known by its number, its slot. The junction joins the branches' outputs, and a segment runs
-later blocks. Each of these participants is a task. A checkpoint's label is the number of rounds before it. After a
-failure the junction holds a roll call, in which all tasks go back to one label.
+has of each example. The junction joins the branches' outputs, and a segment runs later blocks. A checkpoint's label is
+the number of rounds before it. After a failure the junction holds a roll call, in which all tasks go back to one label.
 `fog_learning.methods.vertical.junction` describes the protocol.
 
-A state machine turns events into commands. It holds only refs (references) to tensors, and asks its worker to run ops,
-named tensor computations, on them. An op's result comes back under the tag that it was given. A handle is a ref to a
-value in this process, and the last argument of `RunOp` names the handles that receive outputs. Features and gradients
-are sent with `once`, which means that their bytes are neither hashed nor stored.
+An op's result comes back under the tag that it was given. The last argument of `RunOp` names the handles that receive
+outputs. Features and gradients are sent with `once`, which means that their bytes are neither hashed nor stored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Registers the ops (named tensor computations, see `ops/`) of vertical federated learning.
+"""Registers the ops (see `ops/`) of vertical federated learning.
 
 Each source, a node with some features of every example, runs a branch: its own copy of the model's first layers. The
 shared layers after them form one or more segments. Each entry gives the op's function, its label in telemetry ("split"

@@ -1,11 +1,10 @@
 """The settings, checks and roles that the two methods of vertical federated learning share.
 
 These are `fpl` (flexible parallel learning, Malandrino and Chiasserini 2021) and `split` (Vepakomma et al. 2018). Each
-source is a node that sees some features (its view) of the same examples, and is known by its number, its slot. It runs
-its own copy of the model's first blocks of layers, called its branch. The junction joins the branches' outputs, in
-`fpl` through a learned junction layer, and runs the shared blocks that follow. Each block in `stages` starts a
-segment, which takes over from there on another node. A task is one running instance of such a role, and the `plan` is
-the job's parsed `method` section.
+source is a node that sees some features (its view) of the same examples. It runs its own copy of the model's first
+blocks of layers, called its branch. The junction joins the branches' outputs, in `fpl` through a learned junction
+layer, and runs the shared blocks that follow. Each block in `stages` starts a segment, which takes over from there on
+another node.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ SPLIT_MODEL_REFUSALS = {
 }
 """The reason why a method that cuts the model does not support each of these features.
 
-Each completes a sentence that begins with "method NAME". A Learner is training code that the user supplies.
+Each completes a sentence that begins with "method NAME".
 """
 REFUSALS = {
     **SPLIT_MODEL_REFUSALS,

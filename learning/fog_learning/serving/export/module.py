@@ -1,9 +1,9 @@
 """Converts a user's nn.Module or a pretrained network to ONNX with torch's exporter, for serving. Imports torch.
 
-The `write_*` functions add the module to a graph under construction (`writer`), which already normalises the rows
-(examples). `value` names that normalised tensor, `spec` describes the architecture (`classes` is its number of
-outputs), and `content` is the job's result, the file with the trained weights. A multi-source module takes one tensor
-from each of several data sources.
+The `write_*` functions add the module to a graph under construction (`writer`), which already normalises the rows.
+`value` names that normalised tensor, `spec` describes the architecture (`classes` is its number of outputs), and
+`content` is the job's result, the file with the trained weights. A multi-source module takes one tensor from each of
+several data sources.
 
 A module's blocks are its submodules that run one after another. It is exported once, with the inputs of its blocks as
 extra outputs. Those are the cut points, at which inference may be split between machines.

@@ -1,12 +1,12 @@
-"""The two ops (computations that are requested by name) of a job that exports a model to ONNX.
+"""The two ops of a job that exports a model to ONNX.
 
 `convert_model` writes and evaluates the files on a node with data, and `hand_in_files` then turns them into the job's
 result. Each returns its outputs, which are bytes, and its metrics. Torch is imported only if the model needs it.
 
-The `backend` gives the model's version in the registry, its `card` (the description of the model), the node's rows
-(examples) and the job's settings (`plan`). A model may come from a Learner, the user's own training code. It may have
-cut points, at which inference can be split between nodes, and side heads, which are small classifiers for early exit.
-The exit table records what each confidence threshold of those heads does to held-out rows.
+The `backend` gives the model's version in the registry, its `card` (the description of the model), the node's rows and
+the job's settings (`plan`). A model may come from a Learner. It may have cut points, at which inference can be split
+between nodes, and side heads, which are small classifiers for early exit. The exit table records what each confidence
+threshold of those heads does to held-out rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Converts the result of a training job to one float32 ONNX model, for serving. Does not import torch.
 
 A result is a file of trained weights with a card, which describes the model and its inputs. The ONNX model takes raw
-rows (examples) and applies the scale, that is, the normalisation of the training, by itself. A model may have several
-sources, each of which supplies other features of the same examples, and is then called joint.
+rows and applies the scale, that is, the normalisation of the training, by itself. A model may have several sources,
+each of which supplies other features of the same examples, and is then called joint.
 
 The graph is written in blocks of layers. Each ends in a cut point, where inference can be split between nodes, and may
 have a side head, a small classifier for early exit. A `value` is the name of a tensor in the graph.

@@ -1,6 +1,6 @@
 """Writes the pre- and postprocessing at the two ends of an ONNX graph, so that a served model takes raw data.
 
-The start encodes the columns of each row (example), and applies the scale of the training: `(x - shift) / divide`. The
+The start encodes the columns of each row, and applies the scale of the training: `(x - shift) / divide`. The
 end converts regression outputs back to their original unit. Both compute in float64, as training and
 `fog_learning.load` do, because a shift rounded to float32 would move every row.
 

@@ -67,7 +67,6 @@ def load_weights(
     """Load the weights file of that name.
 
     Args:
-        name: The name of the weights.
         paths: The file of each name, from the section `weights:` in the configuration of the node's daemon (agent).
         env: The environment, from which FOGLEARN_DATA is read.
         skip: The names of tensors not to read, for a node that has a part of the model.

@@ -1,7 +1,7 @@
 """The checks of a node's data before a job starts, and the summary that the node reports. Needs no torch.
 
-A node holds slots (numbered parts of the training data), or only evaluates. A problem is a sentence for the user.
-`public(...)` marks one that reveals nothing about the node's rows (examples), and so may leave the node.
+A node holds slots, or only evaluates. A problem is a sentence for the user. `public(...)` marks one that reveals
+nothing about the node's rows, and so may leave the node.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class PreflightFindings:
 def evaluates_centrally_here(job: JobFile, slots: set[int], evaluates: bool | None) -> bool:
     """Whether the job's evaluation on the test set happens on this node.
 
-    If `evaluates` is None, a node without slots is taken to run the root, the task that closes rounds.
+    If `evaluates` is None, a node without slots is taken to run the root.
     """
     if method_of(job).rates_at_slots:  # there is no common model, so each slot evaluates its own
         return job.evaluation.where == "central" and bool(slots)

@@ -1,7 +1,7 @@
 """Loads a job's data set and derives its model spec (the description of the architecture), without torch.
 
-All backends, which run a job's computations on a node, share these functions. The data set consists of rows (examples),
-and a slot is one node's numbered part of it. With `data.views`, each slot instead sees its own features of all rows.
+All backends share these functions. With `data.views`, each slot sees its own features of all rows, instead of a share
+of them.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ def encoded_spec(job: JobFile, raw_spec: ModelSpec, inputs: Inputs | None) -> Mo
 def method_problems(job: JobFile, model: str, tensor_names: Iterable[str], blocks: tuple[str, ...] = ()) -> list[str]:
     """Return the reasons why the job's method (its algorithm) cannot train a model with these tensors.
 
-    This is part of the preflight, the check before a job starts, and may also raise ConfigError. `blocks` names the
-    model's consecutive parts, and is passed on to ModelFacts.
+    This is part of the preflight, and may also raise ConfigError. `blocks` names the model's consecutive parts, and is
+    passed on to ModelFacts.
     """
     method, method_settings = plan_of(job)
     weighted_blocks = tuple(dict.fromkeys(tensor.split(".")[0] for tensor in tensor_names))

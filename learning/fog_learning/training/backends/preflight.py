@@ -1,10 +1,10 @@
 """The preflight: the checks of a job's torch model and data on one node, before the job starts.
 
-A node holds slots (numbered parts of the training data), or only aggregates and evaluates. The model is built in, or is
-a user's custom module (`spec.factory` is then set). The job's method is its learning algorithm, such as `fedavg`.
+A node holds slots, or only aggregates and evaluates. The model is built in, or is a user's custom module
+(`spec.factory` is then set).
 
-A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows (examples), and
-so may leave the node.
+A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows, and so may
+leave the node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Holds the rows (examples) on which a node trains and evaluates with torch, from local files or from other nodes.
-
-A slot is one node's numbered part of a job's training data.
-"""
+"""Holds the rows on which a node trains and evaluates with torch, from local files or from other nodes."""
 
 from __future__ import annotations
 

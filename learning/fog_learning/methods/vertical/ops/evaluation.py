@@ -1,11 +1,10 @@
 """Evaluates a model of vertical federated learning, and measures each source's contribution to it.
 
-Each source is a node that sees one part (its view) of the same examples, and is known by its number, its slot. It runs
-a branch, its own copy of the model's first layers, whose outputs are its features `z`. Segments run the shared layers
-after them, and segment 0 may begin with a junction layer, a linear layer with one group of columns for each source.
+Each source is a node that sees one part (its view) of the same examples. It runs a branch, its own copy of the model's
+first layers, whose outputs are its features `z`. Segments run the shared layers after them, and segment 0 may begin
+with a junction layer, a linear layer with one group of columns for each source.
 
-`joint_rate` is an op, a computation that a `task` (a participant of the job) requests by name. It maps named `inputs`
-and scalar `params` to named outputs and metrics. The `backend` holds this node's model and data.
+The op `joint_rate` maps named `inputs` and scalar `params` to named outputs and metrics.
 """
 
 from __future__ import annotations
