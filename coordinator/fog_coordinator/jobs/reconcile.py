@@ -17,8 +17,8 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.pacing import apply_measured_pace
-from fog_coordinator.jobs.pausing import continue_if_ready
-from fog_coordinator.jobs.replan import measured_memory_problems, replan
+from fog_coordinator.jobs.pausing import continue_if_ready, pause, resume
+from fog_coordinator.jobs.replan import may_fit_later, measured_memory_problems, replan
 from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import update_table
@@ -168,7 +168,13 @@ class Reconciler:
             except StillPlanning:
                 return True
             except ConfigError as error:
-                return self._refuse_job(now, entry, [str(error)])
+                if not may_fit_later(job, entry.file, fleet_state.node_table, busy_nodes):
+                    return self._refuse_job(now, entry, [str(error)])
+                # It frees its nodes, because two such jobs could wait for each other.
+                pause(now, job, fleet_state, "measured: the free nodes have too little memory")
+                job.assignments = []
+                resume(now, job, fleet_state, "waiting for nodes that other jobs use")
+                return False
             if log_line:
                 entry.invalidate_index()
                 fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table

@@ -104,6 +104,12 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
     )
 
 
+def may_fit_later(job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> bool:
+    """Whether `cut: auto` gets further nodes for the measured model when other jobs end."""
+    eligible = by_cost.eligible_for_any_cut(node_table, file, job, {}).values()
+    return planner.can_plan(file, job.blocks) and any(node.node in busy_nodes for nodes in eligible for node in nodes)
+
+
 def measured_memory_problems(job: Job, method: Method, node_table: NodeTable) -> list[str]:
     """Name the nodes whose `memory_mb` is too small for their blocks of a cut module, now that these are measured."""
     if method.segments is None or not job.blocks:

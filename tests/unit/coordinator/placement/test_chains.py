@@ -112,6 +112,19 @@ def test_the_refusal_says_how_much_memory_is_missing():
     assert run(boards(3, memory_mb=499 + missing_mb))["state"] == "failed"
 
 
+def test_a_module_waits_for_the_boards_that_another_job_uses():
+    world = boards(4)
+    other = {"name": "other", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "digits"}}
+    select = {"select": {"names": ["pi-3", "pi-4"]}}
+    world.reply_body("job.submit", spec=other | {"nodes": select, "placement": {"names": ["pi-3"]}})
+    assert run(world)["state"] == "queued"
+    assert not world.nodes["pi-2"].jobs
+    world.reply_body("job.cancel", job="other")
+    world.run(60.0)
+    assert world.status()["state"] == "running"
+    assert sorted(world.live_tasks().values()) == ["pi-1", "pi-2", "pi-3", "pi-4"]
+
+
 def test_a_module_that_was_not_measured_needs_a_named_cut():
     assert "name the cut" in run(boards(2, blocks=()))["line"]
 
