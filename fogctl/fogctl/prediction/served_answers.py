@@ -244,7 +244,8 @@ def _load_inputs(
             windows=signature.windows or None,  # how a time series is cut into examples
             conventions=conventions,
         )
-        if is_anomaly_detector(signature):
+        has_pixel_scores = len(signature.outputs[0].shape) > 3 and paths[source].suffix.lower() == ".npz"
+        if is_anomaly_detector(signature) or has_pixel_scores:
             load_options = dataclasses.replace(load_options, regression=False, labelled=False)
         file_argument = f"{source}={paths[source]}".removeprefix("=")  # NAME=FILE, or just FILE for ALL_SOURCES
         samples_by_file[file_argument] = _load_tensor_rows(paths[source], load_options, spec, source)

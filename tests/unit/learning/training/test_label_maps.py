@@ -221,3 +221,5 @@ def test_the_report_predict_and_an_export_agree_with_the_module(
     assert (answers["label_accuracy"], answers["labelled"]) == (hits.mean(), hits.size)
     exported = build_result_model(path.read_bytes(), None, partial(write_module, loaded.card, ALLOWED, {}))
     np.testing.assert_allclose(run_export(build_export_files(exported), input=arrays["x"]), scores, atol=1e-5)
+    (onnx_file := tmp_path / "maps.onnx").write_bytes(build_export_files(exported).full_model_bytes)
+    np.testing.assert_allclose(predict(capsys, onnx_file, file)["outputs"]["output"], scores, atol=1e-5)
