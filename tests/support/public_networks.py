@@ -52,6 +52,22 @@ class Shared(nn.Module):
         return self.head(x)
 
 
+class Unused(nn.Module):
+    """The loss depends neither on `spare` nor on `auxiliary`."""
+
+    def __init__(self, squeezes=False):
+        super().__init__()
+        self.first, self.second = nn.Linear(64, 8), nn.Linear(8, 8)
+        self.auxiliary, self.head = nn.Linear(8, 3), nn.Linear(8, 10)
+        self.first.spare = nn.Parameter(torch.ones(2))
+        self.squeezes = squeezes
+
+    def forward(self, x):
+        x = self.second(self.first(x.flatten(1)).tanh())
+        self.auxiliary(x)
+        return self.head(x.squeeze() if self.squeezes else x)
+
+
 # -- in the manner of nanoGPT ----------------------------------------------------------------
 
 

@@ -23,7 +23,7 @@ from fog_learning.models.call_interception import VALUE_READS, as_if_compiling
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks, probe_examples
 from fog_learning.models.module_costs import measure_blocks
-from fog_learning.models.module_effects import UNCUT_REMEDY
+from fog_learning.models.module_effects import UNCUT_REMEDY, uncuttable
 from fog_learning.models.module_outline import Flow, ModuleOutline, outline_module
 from fog_learning.models.module_segment import Segment
 from fog_learning.models.small_trials import gradient_digests
@@ -117,7 +117,10 @@ class CutTrial:
         with _same_random_numbers(), torch.no_grad():
             module.eval()
             self._expected = _thinned(module(self._union.clone()))
-            apart = torch.cat([_thinned(module(batch.clone())) for batch in self._batches])
+            try:
+                apart = torch.cat([_thinned(module(batch.clone())) for batch in self._batches])
+            except Exception:  # a user's module may raise any exception
+                raise uncuttable("forward fails for a batch of one example", "give each squeeze() its axis") from None
         if not _is_close(apart, self._expected) or not (any(outline.mixing) or self._keeps_rows_apart()):
             raise ConfigError(
                 "the module cannot be cut: what it gives for an example depends on the other examples of the batch; "

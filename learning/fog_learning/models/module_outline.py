@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import takewhile
 from math import nan, prod
 from typing import Any, Final, NamedTuple
 
@@ -125,6 +127,8 @@ class ModuleOutline:
     """The buffers of the `state_dict` that training changes, such as the running means of BatchNorm."""
     mixing: tuple[str, ...]
     """For each block, a layer that mixes the rows of a batch in training or keeps statistics, or ''."""
+    inner_cuts: tuple[str, ...]
+    """For each block, the last of its layers with weights that is defined before that one, or ''."""
 
     @property
     def blocks(self) -> tuple[str, ...]:
@@ -190,7 +194,14 @@ def outline_module(module: nn.Module, input_shape: Shape, blocks: Collection[str
             mixing[index] = next((name for name, layer in named if isinstance(layer, _BatchNorm)), mixing[index])
     trained = frozenset(name for name, parameter in module.named_parameters() if parameter.requires_grad)
     by_block = tuple(mixing.get(index, "") for index in range(len(training.blocks)))
-    return ModuleOutline(tuple(input_shape), training, evaluation, trained, frozenset(statistics), by_block)
+    inner_cuts = tuple(map(partial(_layer_before, module), training.blocks, by_block))
+    return ModuleOutline(tuple(input_shape), training, evaluation, trained, frozenset(statistics), by_block, inner_cuts)
+
+
+def _layer_before(module: nn.Module, block: str, layer: str) -> str:
+    named = module.get_submodule(block).named_modules(prefix=block) if layer.startswith(f"{block}.") else ()
+    earlier = takewhile(lambda each: each[0] != layer, named)
+    return ["", *(name for name, each in earlier if list(each.parameters()) and not list(each.children()))][-1]
 
 
 def _record_flow(module: nn.Module, input_shape: Shape, blocks: Collection[str], statistics: Collection[str]) -> Flow:

@@ -60,11 +60,11 @@ def _job_problem(job: JobFile, outline: ModuleOutline, slots: int, on_nodes: str
         for block in range(cut) if on_nodes == "before" else range(cut, len(outline.blocks)):
             uses_old_statistics = is_frozen and outline.statistics & outline.tensor_names(block, block + 1)
             if (layer := outline.mixing[block]) and not uses_old_statistics:
-                is_inner = layer.startswith(f"{outline.blocks[block]}.")
+                inner_cut = outline.inner_cuts[block] if on_nodes == "before" else ""
                 return (
                     f"{layer} mixes the rows of a batch, as BatchNorm does, and each node would have only its own; "
                     + ("" if slots > 1 else "set nodes.count: 1 so that no second node joins, ")
-                    + ("name the layer before it as the cut, " if is_inner and on_nodes == "before" else "")
+                    + (f"cut before it, as with cut: {inner_cut}, " if inner_cut else "")
                     + "use GroupNorm, or accept inexact training with method.inexact_batchnorm: true"
                 )
     return ""

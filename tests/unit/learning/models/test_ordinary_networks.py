@@ -23,6 +23,8 @@ MODELS = {
     "tokens": ("Words", {"each": True}, "each", 7),
     "pixels": ("pixels", {}, "masks", 2),
     "shared": ("Shared", {}, "digits", 10),
+    "unused": ("Unused", {}, "digits", 10),
+    "squeezed": ("Unused", {"squeezes": True}, "digits", 10),
     "gpt": ("gpt", {}, "each", 7),
     "unet": ("UNet", {"n_channels": 1, "n_classes": 2}, "masks", 2),
     "vit": ("vit_tiny", {"num_classes": 10}, "digits", 10),
@@ -51,7 +53,7 @@ def backend_for(model, method, paths, slots=1, local=False, nodes=None, weights=
         {"name": "fcddt", "round_steps": STEPS // 2, "micro_batches": 3, **method},
         section | ({"input_shape": [1, 8, 8]} if local else {}) | ({"weights": "start"} if weights else {}),
         data=Data(data, scale="none", local=local) if data in paths else Data(data, train_limit=60, local=local),
-        train=Train(rounds=2, batch_size=5, lr=0.05, momentum=0.9, dtype="float64"),
+        train=Train(rounds=2, batch_size=5, lr=0.05, momentum=0.9, weight_decay=0.1, dtype="float64"),
         evaluation=Evaluation("none"),
         nodes=nodes or Nodes(),
         seed=3,
@@ -74,7 +76,7 @@ def trained_by_torch(model, backend, start=None):
     arguments = arguments | ({"classes": classes} if factory in ("Words", "pixels") else {})
     module = getattr(public_networks, factory)(**arguments).double()
     module.load_state_dict(start or {}, strict=False)
-    optimiser = torch.optim.SGD(module.parameters(), lr=0.05, momentum=0.9)
+    optimiser = torch.optim.SGD(module.parameters(), lr=0.05, momentum=0.9, weight_decay=0.1)
     for step in range(STEPS):
         batches = [backend.batches.batch_at(slot, step) for slot in range(backend.roster_size)]
         x, y = (torch.cat(column) for column in zip(*batches, strict=True))
@@ -99,6 +101,8 @@ def largest_difference(weights, expected):
         ("tied", {"cut": 1, "u_shaped": True}, 2),
         ("tokens", {"cut": "gru"}, 2),
         ("pixels", {"cut": 1}, 2),
+        ("unused", {"cut": 1}, 2),
+        ("unused", {"cut": [1, 2]}, 1),
         ("gpt", {"cut": [2, 4]}, 1),
         ("gpt", {"cut": [1, 3, 6]}, 2),
         ("gpt", {"cut": [2, 4], "u_shaped": True}, 2),
@@ -137,6 +141,7 @@ def test_drop_path_keeps_the_rows_apart(paths):
     ("model", "method", "options", "problem"),
     [
         ("without config", {}, {}, "name a function of your module that takes plain values"),
+        ("squeezed", {"cut": 1}, {}, "forward fails for a batch of one example; give each squeeze() its axis"),
         ("with a mapping as config", {}, {}, "name a function of your module that takes plain values"),
         ("tied", {"cut": 1, "backward": "frozen_front"}, {}, "table.weight is used on both sides, and a frozen front"),
         ("shared", {"cut": 2, "sync_every": 2}, {}, "the nearest cut that works is between embed and step"),
@@ -147,7 +152,7 @@ def test_drop_path_keeps_the_rows_apart(paths):
             "the nearest cut that works is between norms.1 and norms.2",
         ),
         ("unet", {"cut": [1, 3]}, {"slots": 2}, "inc.1 mixes the rows of a batch, as BatchNorm does"),
-        ("unet", {"cut": 1}, {"slots": 2}, "name the layer before it as the cut, use GroupNorm, or accept inexact"),
+        ("unet", {"cut": 1}, {"slots": 2}, "cut before it, as with cut: inc.0, use GroupNorm, or accept inexact"),
         ("unet", {"cut": 1}, {"local": True}, "set nodes.count: 1"),
     ],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any
 
 import torch
@@ -53,9 +54,9 @@ class Work:
         self.others = [WeightGradients(other.compute()) for other in self.others]
         for name in names:
             terms = [other.computed.pop(name) for other in self.others if name in other.computed]
-            if (leaf := self.parameters.pop(name, None)) is not None:
-                own = leaf.grad if leaf.requires_grad else leaf
-                terms += [] if own is None and terms else [torch.zeros_like(leaf) if own is None else own]
+            leaf = self.parameters.pop(name, None)
+            if leaf is not None and (own := leaf.grad if leaf.requires_grad else leaf) is not None:
+                terms.append(own)
             if terms:
                 sums[name] = sum((term.cpu() for term in terms[1:]), terms[0].cpu()).contiguous()
         return sums
@@ -293,13 +294,13 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     Their statistics are averaged. Only in a chain do they have an `opt` of their own, which counts the step.
     """
     parts, slots = parts_of(backend), numbers_after_prefix(inputs, "gradient")
-    sums = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for name, gradient in inputs["work"].take_gradients(parts.tied_to_front).items():
-        sums[name].add_(gradient)
-    for slot in slots:
-        _check_same_tensors(inputs[f"gradient{slot}"], sums, slot)
-        for name, gradient in inputs[f"gradient{slot}"].items():
-            sums[name].add_(gradient)
+    terms = [inputs["work"].take_gradients(parts.tied_to_front), *(inputs[f"gradient{slot}"] for slot in slots)]
+    sums = Weights()
+    for slot, term in zip(slots, terms[1:], strict=True):  # a weight that the loss does not depend on has no gradient
+        _check_same_tensors(term, Weights({name: each for name, each in inputs["local"].items() if name in term}), slot)
+    for name, tensor in inputs["local"].items():
+        if gradients := [term[name] for term in terms if name in term]:
+            sums[name] = reduce(Tensor.add_, gradients, torch.zeros_like(tensor))
     for name in backend.models.statistics & sums.keys():
         sums[name] = _as_dtype(sums[name] / len(slots), sums[name].dtype)
     front_weights, opt = apply_optimiser_step(backend, inputs["local"], sums, inputs.get("opt"), parts.plan.is_chain)
