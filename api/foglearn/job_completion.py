@@ -154,7 +154,7 @@ class JobCompleter:
         # A root without a slot has the data set only because someone gave it a test set.
         has_test_set = any(node not in data_nodes for node in roots_with_data)
         if "where" not in spec.get("evaluation", {}) and job.evaluation.at_root and not has_test_set:
-            is_new_local_job = is_local and (bool(changes) or not runs_as_written)
+            is_new_local_job = is_local and (bool(changes) or not runs_as_written or method_of(job).is_chain)
             if _evaluates_at_root(job) and not roots_with_data:
                 _require_federated(spec, job, changes, roots)
                 changes["evaluation.where"] = "federated"

@@ -118,6 +118,12 @@ def test_too_few_classes_are_refused_with_their_names(fleet):
         complete(fleet, {"name": "ridge", "classes": 2})
 
 
+@pytest.mark.parametrize("cut", ["auto", [1, 2]])
+def test_a_chain_on_local_data_is_evaluated_on_every_node(fleet, cut):
+    model = {"name": "mlp", "hidden": [4, 4], "input_shape": [2], "classes": 3}
+    assert complete(fleet, model, {"local": True}, method={"name": "fcddt", "cut": cut})[1] == "federated"
+
+
 def test_equal_copies_stay_partitioned(tmp_path):
     fleet = fleet_of(table(tmp_path / "1.csv", 1), table(tmp_path / "2.csv", 1))
     assert complete(fleet) == (False, "federated", [2], 3)
