@@ -308,13 +308,14 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     free_bytes = node.free_bytes
     if not task.memory_bytes or free_bytes is None:
         return None
+    involved = job.assignment_index.involving(node.node)
+    others = [each for each in involved if each.task != task.task and node.node in (each.node, each.successor)]
+    if job.is_chain and node.profile.memory_bytes:  # the machine may have more free than `memory_mb` allows
+        all_bytes = worker_bytes([task.memory_bytes, *map(job.memory_of, others)])
+        if refusal := _refuse_if_too_little(all_bytes, node.profile.memory_bytes):
+            return refusal
     # The other tasks that are moving to this node (their `successor`), or are placed on it but have not started.
-    task_bytes = [
-        job.memory_of(assignment)
-        for assignment in job.assignment_index.involving(node.node)
-        if assignment.task != task.task
-        and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))
-    ]
+    task_bytes = [job.memory_of(each) for each in others if each.successor == node.node or not each.incarnation]
     task_bytes.append(task.memory_bytes)
     running_bytes = 0
     if worker_of(job, node) is not None:

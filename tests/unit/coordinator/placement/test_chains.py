@@ -125,6 +125,16 @@ def test_a_module_waits_for_the_boards_that_another_job_uses():
     assert sorted(world.live_tasks().values()) == ["pi-1", "pi-2", "pi-3", "pi-4"]
 
 
+def test_a_lost_stage_does_not_join_a_part_that_fills_its_boards_memory_mb():
+    world = boards(4)  # like an agent on a larger machine, each goes on reporting that much as free
+    assert run(world)["state"] == "running"
+    before = world.live_tasks()
+    world.kill(before.pop("stage-0"))
+    world.run(120.0)
+    assert world.live_tasks() == before
+    assert "MB of memory are missing" in world.status()["line"]
+
+
 def test_a_module_that_was_not_measured_needs_a_named_cut():
     assert "name the cut" in run(boards(2, blocks=()))["line"]
 
