@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
-from math import prod
+from math import inf, prod
 from typing import Final
 
 from msgspec import UNSET
 
+from fog_common.wire.control.preflight_findings import BlockReport
 from fog_learning.core.costs.demands import TORCH_FREE_MARKER, TORCH_FREE_WORKER_BYTES, WORKER_BYTES, value_bytes
 from fog_learning.job.pretrained import front_of, is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
@@ -110,6 +111,12 @@ def onnx_front_memory_bytes(job: JobFile, cut_values: int) -> int | None:
 def replica_copies(job: JobFile) -> int:
     """Return the size of a chain's replicas in copies of the weights. To keep a round's model, the root holds two more."""
     return state_copies(job) + 2 * (job.evaluation.keep_best or job.evaluation.keep_every is not None)
+
+
+def flops_per_weight(blocks: Sequence[BlockFacts | BlockReport]) -> float:
+    """Return that of one example's forward pass, or infinity if the blocks have not been measured."""
+    weights = sum(block.parameters for block in blocks)
+    return sum(block.flops for block in blocks) / weights if weights else inf
 
 
 def state_copies(job: JobFile) -> int:

@@ -27,6 +27,7 @@ from fog_learning.core.costs.demands import (
 )
 from fog_learning.core.costs.segments import (
     BlockSums,
+    flops_per_weight,
     loading_bytes,
     onnx_front_memory_bytes,
     root_extra_bytes,
@@ -123,6 +124,7 @@ class CutCosts:
         """Whether a part computes its weights' gradient for the last micro-batch after it has answered."""
         blocks = self.sums.blocks
         self.end = len(blocks) - (plan.tail if plan.u_shaped else 0)
+        self.flops_per_weight = flops_per_weight(blocks)
         self.mixes = any(block.mixing for block in blocks)
         self.cuts = [
             cut
@@ -169,7 +171,8 @@ class CutCosts:
         return plan.with_sole_front(plan.allows_sole_front(self.slots, is_tied))
 
     def _micro_batches(self, plan: Plan, cuts: Sequence[int]) -> int:
-        return 1 if self.mixes else plan.micro_batch_count(self.batch, self.fronts, max(map(self.sums.width, cuts)))
+        width = max(map(self.sums.width, cuts))
+        return 1 if self.mixes else plan.micro_batch_count(self.batch, self.fronts, width, self.flops_per_weight)
 
     def _memory_bytes(self, plan: Plan, part: int, count: int, first: int, end: int) -> int:
         job, sums = self.job, self.sums

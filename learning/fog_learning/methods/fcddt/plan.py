@@ -20,6 +20,8 @@ MAX_CUTS: Final = 32
 MAX_MICRO_BATCHES: Final = 256
 MIN_MICRO_BATCH_VALUES: Final = 1 << 15
 """With fewer values at a cut, a micro-batch's messages and ops cost more than its overlap gains."""
+WEIGHT_PASS_FLOPS: Final = 110
+"""What a further micro-batch costs for each weight, in FLOPs of a forward pass. Measured with a ResNet-18 on one core."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,8 +56,8 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """
     micro_batches: Annotated[int, Meta(ge=1, le=MAX_MICRO_BATCHES)] | Literal["auto"] = "auto"
     """The number of pieces into which a node divides its batch, so that the parts of the model work at the same time
-    and hold fewer activations. It does not change the result. `auto` takes up to 16, each with at least 32 768 values
-    at a cut. A network that mixes the rows of a batch, as BatchNorm does, always keeps whole batches.
+    and hold fewer activations. It does not change the result. `auto` takes up to 16, and fewer if the activations are
+    small beside the weights. A network that mixes the rows of a batch, as BatchNorm does, always keeps whole batches.
     """
     inexact_batchnorm: bool = False
     """If `true`, several nodes may train a layer that mixes the rows of a batch, such as BatchNorm. Each then
@@ -87,13 +89,18 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         count = len(self.cuts) - 1
         return ("stage",) if count == 1 else tuple(f"stage-{index}" for index in range(count))
 
-    def micro_batch_count(self, batch: int, fronts: int, cut_values: int) -> int:
-        """Return into how many pieces a front divides its batch. `cut_values` counts one row's at the widest cut."""
+    def micro_batch_count(self, batch: int, fronts: int, cut_values: int, flops_per_weight: float) -> int:
+        """Return into how many pieces a front divides its batch. The values at the widest cut and FLOPs are one row's.
+
+        With n micro-batches and k cuts, a step takes n + k times a part's work on one, which includes a pass over its
+        weights. That is least if n is the root of k times the ratio of a step's FLOPs to that pass.
+        """
         if self.micro_batches != "auto":
             return min(batch, self.micro_batches)
         if self.is_front_frozen and not self.stage_tasks:  # such a front runs a whole step ahead
             return 1
-        return max(1, min(batch, max(4, 16 // fronts), batch * cut_values // MIN_MICRO_BATCH_VALUES))
+        fastest = math.sqrt(len(self.cuts) * batch * fronts * flops_per_weight / WEIGHT_PASS_FLOPS)
+        return max(1, int(min(fastest, batch, max(4, 16 // fronts), batch * cut_values // MIN_MICRO_BATCH_VALUES)))
 
     def window(self, part: int) -> int:
         """Return how many micro-batches a part may hold between their forward and their backward pass.

@@ -137,9 +137,11 @@ def test_a_micro_batch_begins_and_its_gradient_leaves_before_the_next_piece_has_
 
 
 def test_micro_batches_are_large_enough_to_pay_and_do_not_grow_with_the_fronts():
-    assert [Plan().micro_batch_count(64, fronts, 10**6) for fronts in (1, 2, 4, 1000)] == [16, 8, 4, 4]
-    assert [Plan().micro_batch_count(4, 1, values) for values in (100, 1 << 14, 197 * 768)] == [1, 2, 4]
-    assert Plan(micro_batches=16).micro_batch_count(8, 1, 100) == 8
+    assert [Plan().micro_batch_count(64, fronts, 10**6, 10**4) for fronts in (1, 2, 4, 1000)] == [16, 8, 4, 4]
+    assert [Plan().micro_batch_count(4, 1, values, 10**4) for values in (100, 1 << 14, 197 * 768)] == [1, 2, 4]
+    assert Plan(micro_batches=16).micro_batch_count(8, 1, 100, 2) == 8
+    assert Plan().micro_batch_count(16, 1, 1 << 14, 25) == 1, "a ResNet-18, whose many weights see few pixels"
+    assert Plan(cut=(3, 6, 9)).micro_batch_count(4, 1, 197 * 768, 2 * 197) == 4, "ViT-base"
 
 
 STAGE = Peer("stage", "stage", -1, "n-stage", "site", "edge", incarnation=1, since=1)

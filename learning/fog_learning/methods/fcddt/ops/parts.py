@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import return_freed_memory
-from fog_learning.core.costs.segments import replica_copies, state_copies
+from fog_learning.core.costs.segments import flops_per_weight, replica_copies, state_copies
 from fog_learning.core.costs.traffic import row_bytes
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.pretrained import is_pretrained
@@ -108,7 +108,8 @@ class Parts:
         def size_bytes(*groups: set[str]) -> float:
             return float(value_bytes * sum(prod(self.shapes[name]) for names in groups for name in names))
 
-        pieces = plan.micro_batch_count(job.train.batch_size, max(1, self._backend.roster_size), max(cut_values))
+        work = flops_per_weight(self._backend.blocks if models.spec.factory else models.spec.facts())
+        pieces = plan.micro_batch_count(job.train.batch_size, max(1, self._backend.roster_size), max(cut_values), work)
         hops = [row_bytes(values, plan.wire, value_bytes) for values in cut_values]
         is_sole = plan.allows_sole_front(self._backend.roster_size, bool(self.tied_to_front))
         front_trips = state_copies(job) / plan.round_steps if is_sole else 2 / plan.sync_every
