@@ -167,10 +167,12 @@ def test_the_chain_is_nearly_the_best_of_all(speeds: tuple[float, ...]):
     fastest_s = min(
         step_cost(option, {"front": [front], "trunk": [trunk], "stage-0": [first], "stage-1": [last]}).seconds
         for cuts in combinations(range(1, 12), 3)
-        for option in planner.requirement_options(job_from(JOB | {"method": {"name": "fcddt", "cut": cuts}}), 1, LAYERS)
+        for option in planner.requirement_options(
+            job_from(JOB | {"method": {"name": "fcddt", "cut": cuts, "micro_batches": 16}}), 1, LAYERS
+        )
         for trunk, first, last in permutations(others)
     )
-    assert best(nodes).seconds <= 1.05 * fastest_s
+    assert best(nodes, method=JOB["method"] | {"micro_batches": 16}).seconds <= 1.05 * fastest_s
 
 
 @pytest.mark.parametrize(("speeds", "objective"), [((4e9, 1e11, 4e9, 4e9), "latency"), ((4e9, 4e9, 4e9, 4e9), "bytes")])
@@ -221,7 +223,7 @@ def test_batchnorm_keeps_whole_batches_and_stays_out_of_several_fronts(fronts: i
 
 def test_a_stage_holds_fewer_micro_batches_the_later_it_is():
     (option,) = planner.requirement_options(
-        job_from(JOB | {"method": {"name": "fcddt", "cut": [1, 3, 6, 9]}}), 1, LAYERS
+        job_from(JOB | {"method": {"name": "fcddt", "cut": [1, 3, 6, 9], "micro_batches": 16}}), 1, LAYERS
     )
     first, second, third = (option.memory[f"stage-{index}"] for index in range(3))
     assert first - second == second - third == 3 * 200_000 * 4
