@@ -142,6 +142,19 @@ def test_a_front_killed_in_a_step_resends_its_activations_and_the_job_continues(
 
 
 @pytest.mark.slow
+def test_a_chain_whose_stage_is_killed_has_the_losses_of_the_uncut_model(fleet, client, toy):
+    job = job_for("mlp", "adam", 1, "float64", round_steps=1, cut=[1, 2, 3], micro_batches=3)
+    name = submit(client, job_spec(job) | {"nodes": {"select": {"names": ["agent-1"]}}}, "chain")
+    status = wait_for_status(client, name, lambda status: status["round"] >= 3, "round 3")
+    nodes = {task["task"]: task["node"] for task in status["tasks"]}
+    assert len(set(nodes.values())) == 4
+    for pid in fleet.workers_of(nodes["stage-0"]):
+        os.kill(pid, signal.SIGKILL)
+    live = losses(wait_until_finished(client, name))
+    assert max_relative_error(live, uncut_losses(job, backend_of(job, toy, 1), STEPS["float64"], 1)) < 1e-9
+
+
+@pytest.mark.slow
 def test_draining_the_trunks_node_leaves_the_loss_curve_as_it_was(client: Client) -> None:
     spec = {
         **example(),
