@@ -181,13 +181,13 @@ def _label_maps(location: object, y: Array) -> Array:
     values = set(np.unique(y).tolist()) - {-1, IGNORED_LABEL}
     advice = f"write each token's or pixel's class number, or {IGNORED_LABEL} in a signed array if it does not count"
     if invalid := [value for value in values if not 0 <= value < MAX_MAP_CLASSES or value % 1]:
-        problem = f"no class number; {advice}, or set `loss: mse` to learn numbers"
-        raise AmbiguousDataError(f"{location} holds {min(invalid)}, which is {problem}", f"a label is {problem}")
+        reason = f"no class number; {advice}, or set `loss: mse` to learn numbers"
+        raise AmbiguousDataError(f"{location} holds {min(invalid)}, which is {reason}", f"a label is {reason}")
     if not values:
         raise AmbiguousDataError(f"{location} has no label that counts; {advice}", f"no label counts; {advice}")
     if y.ndim > 2 and max(values) == 255 and 254 not in values:
-        problem = f"255, which in a mask may mean the object or no label; {advice}"
-        raise DataError(f"{location} holds {problem}", f"the labels hold {problem}")
+        reason = f"255, which in a mask may mean the object or no label; {advice}"
+        raise DataError(f"{location} holds {reason}", f"the labels hold {reason}")
     y = y.astype(np.min_scalar_type(-1 - int(max(values))), order="C")
     y[y < 0] = IGNORED_LABEL
     return y

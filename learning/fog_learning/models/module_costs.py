@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils.flop_counter import flop_registry
 
 from fog_learning.models.call_interception import as_if_compiling
 from fog_learning.models.layers import Shape
@@ -25,7 +24,11 @@ BATCH_SIZE = 2
 class _FlopCounter(TorchDispatchMode):
     """Counts as torch's FlopCounterMode does, which would import the compiler and take 110 MB."""
 
-    flops = 0
+    def __init__(self) -> None:
+        from torch.utils.flop_counter import flop_registry  # with CUDA, it imports triton
+
+        super().__init__()
+        self.flops, self._formulas = 0, flop_registry
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -33,7 +36,7 @@ class _FlopCounter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if formula := flop_registry.get(func.overloadpacket):
+        if formula := self._formulas.get(func.overloadpacket):
             self.flops += int(formula(*args, **(kwargs or {}), out_val=result))
         return result
 

@@ -351,6 +351,7 @@ REVIEWED = {
     *("expected_shape", "requested_label", "sheet_name", "options.id", "windowing.time", "key", "encoding"),
     *("where", "not_found_text"),
     *("job.data.missing", "spec.name", "spec.classes", "outputs", "source", "required_arrays"),
+    *("findings.output_shape", "shape_problem"),  # the shapes of the model's output and of a row's labels
     # Texts that foglearn itself has written.
     *("remedy", "hint", "reason", "aspect", "overflow_text", "public_message", "error.public_message"),
     *("_OPEN_QUOTE_MESSAGE", "limit", "unit", "suffix", "suffix[1:]"),

@@ -200,8 +200,8 @@ def check_dataset(
         )
     if not job.regression and max_label >= spec.classes:
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
-    if problem := _output_shape_problem(spec, findings.output_shape, dataset):
-        problems.append(public(f"model {spec.name} gives {findings.output_shape} per example, {problem}"))
+    if shape_problem := _output_shape_problem(spec, findings.output_shape, dataset):
+        problems.append(public(f"model {spec.name} gives {findings.output_shape} per example, {shape_problem}"))
     if job.finds_objects and not job.data.local and not len(label_classes(dataset.train_y)):
         problems.append(public(f"data set {dataset.name} has no box in its training part; label its objects"))
     # With "data_node", the central evaluation runs on one of the nodes that train, so any of them may need test rows.
