@@ -108,6 +108,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "chain_gpt_replicas": at_most(0.25, "the replicas' share of the traffic"),
     "chain_gpt_takeover_s": unbounded("seconds from killing a stage's node in the last round to the job's result"),
     "chain_speedup": at_least(1.3, "steps/s of two parts on two cores, 16 micro-batches / plain torch on one core"),
+    "chain_small_speedup": unbounded("the same for a network with a ninth of the FLOPs"),
     "chain_thin_link": at_least(2.0, "steps/s with `cut: auto` over 16 Mbit/s / torch.distributed.pipelining"),
     "chain_int8_gap": at_most(1.0, "points of accuracy that `wire: int8` costs, over three seeds"),
     "cut_pretrained_front_mb": at_most(250.0, "peak memory of DINOv2's frozen front in ONNX Runtime, MB"),

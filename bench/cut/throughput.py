@@ -25,15 +25,17 @@ from bench.peers.network import ON_NODES, SERVER_ADDRESS, isolated
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 MODULE: Final = "bench.cut.throughput"
-WIDTH, LAYERS, CUT, MICRO_BATCHES, BATCH, LR = 128, 4, 3, 16, 128, 0.001
+LAYERS, CUT, MICRO_BATCHES, BATCH, LR = 4, 3, 16, 128, 0.001
+SMALL, LARGE = 128, 384
+"""Two widths, of which the second takes nine times the FLOPs."""
 THIN_LINK: Final = "16mbit"
 PORT: Final = 1884
 
 
 class Patches(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.project, self.position = nn.Conv2d(1, WIDTH, 4, 4), nn.Parameter(0.02 * torch.randn(49, WIDTH))
+        self.project, self.position = nn.Conv2d(1, width, 4, 4), nn.Parameter(0.02 * torch.randn(49, width))
 
     def forward(self, x: Tensor) -> Tensor:
         return self.project(x).flatten(2).mT.contiguous() + self.position
@@ -41,32 +43,32 @@ class Patches(nn.Module):
 
 class Head(nn.Linear):
     def forward(self, x: Tensor) -> Tensor:
-        return super().forward(nn.functional.layer_norm(x.mean(1), (WIDTH,)))
+        return super().forward(nn.functional.layer_norm(x.mean(1), (self.in_features,)))
 
 
-def network() -> nn.Sequential:
+def network(width: int) -> nn.Sequential:
     options: dict[str, Any] = {"dropout": 0.0, "batch_first": True, "norm_first": True}
-    layers = [nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, **options) for _ in range(LAYERS)]
-    return nn.Sequential(Patches(), *layers, Head(WIDTH, 10))
+    layers = [nn.TransformerEncoderLayer(width, 4, 4 * width, **options) for _ in range(LAYERS)]
+    return nn.Sequential(Patches(width), *layers, Head(width, 10))
 
 
-def job(name: str, rounds: int, batch: int = BATCH, **method: Any) -> dict[str, Any]:
+def job(name: str, rounds: int, batch: int = BATCH, width: int = SMALL, **method: Any) -> dict[str, Any]:
     return {
         "name": name,
         "method": {"name": "fcddt", **method},
-        "model": {"import": f"{MODULE}:network"},
+        "model": {"import": f"{MODULE}:network", "arguments": {"width": width}},
         "data": {"name": "fashion-mnist"},
         "train": {"rounds": rounds, "batch_size": batch, "optimizer": "adam", "lr": LR},
         "evaluation": {"every": rounds},
     }
 
 
-def plain_step_s(role: str, store: str) -> float:
+def plain_step_s(width: str, role: str, store: str) -> float:
     """Time a step of the whole network with so many micro-batches, or of one rank of the reference."""
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
     x, y, loss = torch.randn(BATCH, 1, 28, 28), torch.arange(BATCH) % 10, nn.functional.cross_entropy
-    part = network()[{"front": slice(CUT), "back": slice(CUT, None)}.get(role, slice(None))]
+    part = network(int(width))[{"front": slice(CUT), "back": slice(CUT, None)}.get(role, slice(None))]
     optimiser = torch.optim.Adam(part.parameters(), LR)
     if not role.isdigit():
         os.environ["GLOO_SOCKET_IFNAME"] = "uplink" if role == "front" else "downlink"
@@ -74,7 +76,7 @@ def plain_step_s(role: str, store: str) -> float:
         torch.distributed.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
         schedule = Schedule1F1B(PipelineStage(part, rank, 2, torch.device("cpu")), MICRO_BATCHES, loss)
     ends = []
-    for _ in range(12):
+    for _ in range(8):
         optimiser.zero_grad()
         if role.isdigit():
             for rows, labels in zip(x.chunk(int(role)), y.chunk(int(role)), strict=True):
@@ -88,9 +90,9 @@ def plain_step_s(role: str, store: str) -> float:
     return median(later - earlier for earlier, later in pairwise(ends))
 
 
-def _plain(*roles: str) -> float:
+def _plain(width: int, *roles: str) -> float:
     with TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", MODULE]
+        command = [sys.executable, "-m", MODULE, str(width)]
         processes = [
             subprocess.Popen(
                 [*ON_NODES[: 2 * (role == "front")], *command, role, f"{folder}/store"], stdout=subprocess.PIPE
@@ -112,8 +114,9 @@ class LinkedFleet(LocalFleet):
         super().spawn(name, [*ON_NODES, *command] if name in self.agents else command, stdin)
 
 
-def _live_step_s(**method: Any) -> float:
+def _live_step_s(width: int, **method: Any) -> float:
     """Return the time of a step in the median round, with its checkpoint. The first round and the last are left out."""
+    steps = 20 if width == SMALL else 4
     lines = f"listener {PORT} {SERVER_ADDRESS}\n"
     with (
         TemporaryDirectory(prefix="foglearn-bench-") as folder,
@@ -124,23 +127,27 @@ def _live_step_s(**method: Any) -> float:
         with fleet.client() as client:
             fleet.wait_for_nodes(client, 2)
         with foglearn.connect(f"{fleet.broker_config.host}:{fleet.broker_config.port}") as connection:
-            spec = job("throughput", 5, **method) | {"evaluation": {"where": "none"}}
+            spec = job("throughput", 5, width=width, round_steps=steps, **method) | {"evaluation": {"where": "none"}}
             handle = connection.submit(spec | {"nodes": {"select": {"names": fleet.agents}}})
             handle.wait()
             ends = [record["wall_s"] for record in handle.history()[:-1]]
-    return median(later - earlier for earlier, later in pairwise(ends)) / 20
+    return median(later - earlier for earlier, later in pairwise(ends)) / steps
 
 
 def _step_times() -> dict[str, float]:
-    times = {
-        "one_core_s": min(_plain("1"), _plain(str(MICRO_BATCHES))),
-        "pipelining_s": _plain("front", "back"),
-        "chain_s": _live_step_s(cut=[CUT], micro_batches=MICRO_BATCHES),
-    }
+    times = {}
+    for width in (LARGE, SMALL):
+        times[f"one_core_{width}"] = min(_plain(width, "1"), _plain(width, str(MICRO_BATCHES)))
+        times[f"pipelining_{width}"] = _plain(width, "front", "back")
+        times[f"chain_{width}"] = _live_step_s(width, cut=[CUT], micro_batches=MICRO_BATCHES)
+        sys.stderr.write(f"{times}\n")
     for prefix, device in (((), "downlink"), (ON_NODES, "uplink")):
         shaping = f"tc qdisc add dev {device} root tbf rate {THIN_LINK} burst 70k latency 2s"
         subprocess.run([*prefix, *shaping.split()], check=True)
-    return times | {"thin_pipelining_s": _plain("front", "back"), "thin_chain_s": _live_step_s(cut="auto")}
+    return times | {
+        "thin_pipelining_s": _plain(SMALL, "front", "back"),
+        "thin_chain_s": _live_step_s(SMALL, cut="auto"),
+    }
 
 
 def _accuracy(wire: str) -> float:
@@ -154,14 +161,19 @@ def measure() -> dict[str, dict[str, float]]:
         subprocess.run(isolated(sys.executable, "-m", MODULE), env=env, stdout=subprocess.PIPE, check=True).stdout
     )
     exact, coded = _accuracy("float32"), _accuracy("int8")
-    one_core_s = times["one_core_s"]
+
+    def speedup(width: int) -> dict[str, float]:
+        one_core_s = times[f"one_core_{width}"]
+        ours, theirs = (one_core_s / times[f"{name}_{width}"] for name in ("chain", "pipelining"))
+        return {"value": ours, "pipelining": theirs, "one_core_s": one_core_s}
+
     return {
-        "chain_speedup": {
-            "value": one_core_s / times["chain_s"],
-            "pipelining": one_core_s / times["pipelining_s"],
-            **times,
+        "chain_speedup": speedup(LARGE),
+        "chain_small_speedup": speedup(SMALL),
+        "chain_thin_link": {
+            "value": times["thin_pipelining_s"] / times["thin_chain_s"],
+            "step_s": times["thin_chain_s"],
         },
-        "chain_thin_link": {"value": times["thin_pipelining_s"] / times["thin_chain_s"]},
         "chain_int8_gap": {"value": 100 * (exact - coded), "exact": exact, "int8": coded},
     }
 

@@ -445,4 +445,6 @@ class Models:
         if self.spec.factory:
             purpose, *position = stream_key
             seeded_generator = stream(purpose, self._job.seed, *position)
-            torch.manual_seed(int(seeded_generator.randint(2**31)))
+            # For each kind of accelerator, `torch.manual_seed` formats a stack trace.
+            seed = torch.default_generator.manual_seed if self._device.torch_device.type == "cpu" else torch.manual_seed
+            seed(int(seeded_generator.randint(2**31)))
