@@ -59,7 +59,6 @@ def job(name: str, rounds: int, batch: int = BATCH, width: int = SMALL, **method
         "model": {"import": f"{MODULE}:network", "arguments": {"width": width}},
         "data": {"name": "fashion-mnist"},
         "train": {"rounds": rounds, "batch_size": batch, "optimizer": "adam", "lr": LR},
-        "evaluation": {"every": rounds},
     }
 
 
@@ -151,8 +150,10 @@ def _step_times() -> dict[str, float]:
 
 
 def _accuracy(wire: str) -> float:
+    """Average over three seeds and the last ten rounds, because a single evaluation swings by several points."""
     jobs = (job("accuracy", 20, 32, cut=[CUT], wire=wire) | {"seed": seed} for seed in range(3))
-    return mean(foglearn.simulate(each, 1, local=True, allow_models=[MODULE]).metrics["accuracy"] for each in jobs)
+    runs = (foglearn.simulate(each, 1, local=True, allow_models=[MODULE]) for each in jobs)
+    return mean(record["accuracy"] for run in runs for record in run.history[-10:])
 
 
 def measure() -> dict[str, dict[str, float]]:

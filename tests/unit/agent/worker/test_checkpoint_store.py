@@ -226,7 +226,7 @@ def files_of(store: CheckpointStore) -> dict[Path, bytes]:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"format": 5}, "has format version 5"),
+        ({"format": 6}, "has format version 6"),
         ({"format": "x", "task": 1}, "has format version 'x'"),
         ({"blobs": {}}, "format version is unknown"),
     ],
@@ -240,7 +240,7 @@ def test_a_checkpoint_of_an_unknown_version_is_refused_and_nothing_is_deleted(
     path = store.folder / "saves" / "server" / "2.save"
     path.write_bytes(msgspec.msgpack.encode(msgspec.msgpack.decode(path.read_bytes()) | change))
     before = files_of(store)
-    with pytest.raises(FormatError, match=f"2.save .*{message}, and this foglearn reads versions 1 to 4"):
+    with pytest.raises(FormatError, match=f"2.save .*{message}, and this foglearn reads versions 1 to 5"):
         CheckpointStore(tmp_path, "digits").load()
     assert files_of(store) == before
 
@@ -261,10 +261,10 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_is_loaded(tmp_path:
 def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused():
     codec = MethodCodec(Program({"server": Machine}, ()))
     made = codec.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
-    assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 4
+    assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 5
     codec.check(made)
-    with pytest.raises(WireError, match="format version 5, and this foglearn reads versions 1 to 4"):
-        codec.check(replace(made, format=5))
+    with pytest.raises(WireError, match="format version 6, and this foglearn reads versions 1 to 5"):
+        codec.check(replace(made, format=6))
 
 
 def test_a_delta_applies_to_a_replica_stored_without_its_format_version():
