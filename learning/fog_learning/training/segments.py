@@ -125,7 +125,7 @@ def backward(
 def accumulate_gradients(graph: ForwardGraph, output: Tensor, gradient: Tensor | None = None) -> dict[int, Tensor]:
     """Like `backward`, but add dl/dw to the `grad` of each parameter, which needs no second copy of it."""
     if output.requires_grad:
-        _scalar(output, gradient).backward()  # type: ignore[no-untyped-call]
+        _scalar(output, gradient).backward()
     return {slot: torch.zeros_like(z) if z.grad is None else z.grad for slot, z in graph.inputs_by_slot.items()}
 
 

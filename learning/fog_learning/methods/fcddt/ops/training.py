@@ -260,7 +260,8 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     """
     parts, part, index = parts_of(backend), int(params["part"]), int(params["index"])
     work: Work = inputs["work"]
-    graph, gradient, metrics = work.graphs.pop(index), None, {}
+    graph, gradient = work.graphs.pop(index), None
+    metrics: dict[str, float] = {}
     if "labels" in inputs:
         y = _received_labels(backend, inputs["labels"], len(graph.output), "the trunk")
         output, metrics = _loss(backend, graph.output, y, params)
