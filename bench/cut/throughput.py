@@ -57,7 +57,7 @@ def job(name: str, rounds: int, batch: int = BATCH, width: int = SMALL, **method
         "name": name,
         "method": {"name": "fcddt", **method},
         "model": {"import": f"{MODULE}:network", "arguments": {"width": width}},
-        "data": {"name": "fashion-mnist"},
+        "data": {"name": "fashion-mnist", "test_limit": 500},
         "train": {"rounds": rounds, "batch_size": batch, "optimizer": "adam", "lr": LR},
     }
 
