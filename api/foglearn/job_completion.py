@@ -153,6 +153,15 @@ class JobCompleter:
         is_local = job.data.local or bool(changes)
         # A root without a slot has the data set only because someone gave it a test set.
         has_test_set = any(node not in data_nodes for node in roots_with_data)
+        if (
+            has_test_set
+            and job.evaluation.at_root
+            and method_of(job).is_chain
+            and isinstance(job.method.get("cut"), list | tuple)
+        ):
+            self._log_once(
+                f"warning: a list of cuts tests on the first node with data, not on the trunk's {job.data.name}"
+            )
         if "where" not in spec.get("evaluation", {}) and job.evaluation.at_root and not has_test_set:
             is_new_local_job = is_local and (bool(changes) or not runs_as_written or method_of(job).is_chain)
             if _evaluates_at_root(job) and not roots_with_data:

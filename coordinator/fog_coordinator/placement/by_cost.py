@@ -33,6 +33,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.costs.demands import WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
+from fog_learning.data.known import known_shape
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, PlacementSection
 
@@ -223,12 +224,16 @@ def _permissions(
 ) -> CutPermissions:
     name = file.data.name
     # If no node has announced the data set, it is built in, or the workers look for it.
-    is_scarce = file.evaluation.at_root and any(node and name in node.profile.datasets for node in data_nodes)
+    trainers = {node.node for node in data_nodes if node and name in node.profile.datasets}
+    is_scarce = file.evaluation.at_root and bool(trainers)
+    # All copies of a well-known data set have the same test set.
+    roots = candidates_by_task.get(method_of(file).root, ()) if is_scarce and known_shape(name) is None else ()
     nodes = (node for nodes in candidates_by_task.values() for node in nodes)
     return CutPermissions(
         _candidate_names(candidates_by_task),
         usual_root.node if usual_root is not None and file.placement is None else "",
         frozenset(node.node for node in nodes if is_scarce and name not in node.profile.datasets),
+        frozenset(node.node for node in roots if name in node.profile.datasets) - trainers,
     )
 
 

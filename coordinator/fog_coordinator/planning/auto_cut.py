@@ -43,6 +43,8 @@ class CutPermissions(Struct, frozen=True):
     """The node that gets the root of a single cut if it has room, or '' if the price decides."""
     without_test_set: Collection[str] = ()
     """The nodes on which the root could not evaluate the whole model."""
+    with_own_test_set: Collection[str] = ()
+    """The possible roots that have a test set but do not train. Only the root of a single cut can use that set."""
 
 
 def chooses_cuts(file: JobFile) -> bool:
@@ -109,7 +111,7 @@ class _CutSearch:
         self.costs = method.segments.costs(file, settings, spec, len(roster), planner.count_test_examples(file))
         allowed = dict(permissions.nodes_by_task)
         roots = allowed.pop(method.root)
-        self.roots = [node for node in candidates if node.node in roots]
+        self.roots = [node for node in candidates if node.node in (permissions.with_own_test_set or roots)]
         self.stages = [node for node in candidates if any(node.node in names for names in allowed.values())]
 
     def plans(self) -> list[PlacementPlan]:
@@ -156,6 +158,8 @@ class _CutSearch:
 
     def _orders(self) -> list[tuple[NodeProfile, ...]]:
         """Return a root with the nodes for stages, best first by each criterion, without and with the data nodes."""
+        if self.permissions.with_own_test_set:
+            return []
         keys = (*OBJECTIVES[self.placement.objective].shortlist_keys[:2], lambda node: -(node.memory_bytes or inf))
         orders = []
         for excluded in ({node.node for node in self.roster}, set()):
@@ -176,7 +180,13 @@ class _CutSearch:
 
         if not orders or not self.stages or self.file.resources.memory_mb:
             options = [self.costs.requirements(cut) for cut in self.costs.first_cuts]
-            return self._search(options, self.roots).describe_shortage()
+            shortage = self._search(options, self.roots).describe_shortage()
+            if names := sorted(self.permissions.with_own_test_set):
+                shortage += (
+                    f"; a chain of more nodes cannot use the test set on {format_list(names, 4)}, so allow one with "
+                    "`evaluation: {where: federated}`, which tests on the nodes with data"
+                )
+            return shortage
         names = sorted({node.node for node in (*self.roster, *self.roots, *self.stages)})
         return (
             f"the model needs {max(1, bisect_left(range(MAX_MISSING_MB), True, key=fits_with))} MB more on each of "

@@ -124,6 +124,15 @@ def test_a_chain_on_local_data_is_evaluated_on_every_node(fleet, cut):
     assert complete(fleet, model, {"local": True}, method={"name": "fcddt", "cut": cut})[1] == "federated"
 
 
+@pytest.mark.parametrize(("cut", "warns"), [("auto", False), (1, False), ([1, 2], True)])
+def test_a_list_of_cuts_warns_that_it_passes_over_the_servers_test_set(fleet, tmp_path, cut, warns):
+    fleet.paths["cloud-1"] = {"pump": table(tmp_path / "test.csv", 3)}
+    notes = []
+    model = {"name": "mlp", "hidden": [4, 4]}
+    assert complete(fleet, model, method={"name": "fcddt", "cut": cut}, notes=notes)[1] == "central"
+    assert any("not on the trunk's pump" in note for note in notes) == warns
+
+
 def test_equal_copies_stay_partitioned(tmp_path):
     fleet = fleet_of(table(tmp_path / "1.csv", 1), table(tmp_path / "2.csv", 1))
     assert complete(fleet) == (False, "federated", [2], 3)

@@ -41,11 +41,12 @@ JOB: dict[str, Any] = {
 class Board(FakeNode):
     memory_mb: int = 600
     blocks: tuple[BlockReport, ...] = LAYERS
+    has_test_set: bool = False
 
     @property
     def profile(self) -> Profile:
         size = self.memory_mb * 10**6
-        datasets = ("photos",) if self.name == "pi-1" else ()
+        datasets = ("photos",) if self.name == "pi-1" or self.has_test_set else ()
         return replace(super().profile, memory_bytes=size, memory_free_bytes=size, datasets=datasets)
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
@@ -145,6 +146,32 @@ def test_a_trunk_without_the_test_set_gets_a_list_of_one_cut(where: str, is_list
     assert run(world, evaluation={"where": where})["state"] == "running"
     assert world.live_tasks() == {"front-0": "pi-1", "trunk": "pi-2"}
     assert isinstance(cuts_of_workers(world)[0], list) == is_list
+
+
+def boards_with_test_set(memory_mb: int) -> CoordinatorWorld:
+    world = CoordinatorWorld(
+        *(Board(f"pi-{number}", memory_mb=memory_mb, has_test_set=number == 4) for number in range(1, 5))
+    )
+    world.run(1.0)
+    return world
+
+
+@pytest.mark.parametrize("changes", [{}, {"placement": {"objective": "latency"}}])
+def test_a_test_set_keeps_the_trunk_on_its_node_although_a_chain_is_faster(changes: dict[str, Any]):
+    world = boards_with_test_set(4000)
+    assert run(world, **changes)["state"] == "running"
+    assert world.live_tasks() == {"front-0": "pi-1", "trunk": "pi-4"}
+    assert isinstance(cuts_of_workers(world)[0], str)
+    world = boards_with_test_set(4000)
+    run(world, evaluation={"where": "federated"}, **changes)
+    assert len(world.live_tasks()) == 4
+
+
+def test_a_chain_that_would_pass_over_a_test_set_is_refused_with_a_remedy_that_works():
+    status = run(boards_with_test_set(600))
+    assert status["state"] == "failed"
+    assert "cannot use the test set on pi-4, so allow one with `evaluation: {where: federated}`" in status["line"]
+    assert run(boards_with_test_set(600), evaluation={"where": "federated"})["state"] == "running"
 
 
 def profiles(*flops: float, bytes_s: float | None = 1e8) -> list[NodeProfile]:
