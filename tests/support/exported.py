@@ -55,6 +55,7 @@ def run_export(files: ExportFiles, **values: Any) -> Any:
     block_output = full_output
     for block in files.export.blocks.values():
         session = ProbeSession(files.contents[block.digest])
-        block_output = values[session.outputs[0].name] = session.run(values)[0]
+        values |= zip((spec.name for spec in session.outputs), session.run(values), strict=True)
+        block_output = values[session.outputs[0].name]
     assert block_output.tobytes() == full_output.tobytes()
     return full_output

@@ -295,13 +295,45 @@ class Signature(Struct, frozen=True):
         return any(spec.datatype == "BYTES" for spec in (*self.inputs, *self.outputs))
 
 
+class SessionMemory(Struct, frozen=True):
+    """The components of the memory estimate for an ONNX Runtime session."""
+
+    load_bytes: NonNegativeInt
+    """The peak while the session loads."""
+    held_bytes: NonNegativeInt
+    """The memory that stays in use after loading."""
+    row_bytes: NonNegativeInt
+    """The tensors that are alive at once, for each row of a batch."""
+
+    def for_batch(self, rows: int) -> int:
+        return max(self.load_bytes, self.held_bytes + rows * self.row_bytes)
+
+
+class CrossingTensor(Struct, frozen=True, array_like=True):
+    """A tensor that one block passes to the next."""
+
+    spec: TensorSpec
+    shape: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
+    """Its shape in a trial with one row."""
+    kind: Literal["activation", "input", "other"] = "activation"
+    """An input has passed no layer, and counts as raw data. The others are masks and shapes. Only an activation may be
+    rounded on its way.
+    """
+    values: Annotated[tuple[int, ...], Meta(max_length=32)] = ()
+    """Its values in that trial, if they may be a shape."""
+
+
 class CutPoint(Struct, frozen=True):
     """The end of a block, where a model can be cut."""
 
     tensor: TensorSpec
-    """The block's only output, which is the next block's only input. Only its first axis is dynamic."""
+    """The block's largest output."""
     flops: NonNegativeFloat = 0.0
     """The block's floating-point operations for one row, or 0 if unknown."""
+    crossing: Annotated[tuple[CrossingTensor, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """The inputs of the next block. If it is unset, they are only `tensor`, of which only the first axis is dynamic."""
+    memory: SessionMemory | UnsetType = UNSET
+    """That of the block alone."""
 
 
 class ExitHead(Struct, frozen=True):
@@ -346,20 +378,6 @@ class ExitTable(Struct, frozen=True):
     counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MAX_EXITS - 1)]
 
 
-class SessionMemory(Struct, frozen=True):
-    """The components of the memory estimate for an ONNX Runtime session."""
-
-    load_bytes: NonNegativeInt
-    """The peak while the session loads."""
-    held_bytes: NonNegativeInt
-    """The memory that stays in use after loading."""
-    row_bytes: NonNegativeInt
-    """The tensors that are alive at once, for each row of a batch."""
-
-    def for_batch(self, rows: int) -> int:
-        return max(self.load_bytes, self.held_bytes + rows * self.row_bytes)
-
-
 class ExportParts(Struct, frozen=True):
     """The two files from which a node builds the ONNX file of a model with a frozen pretrained base."""
 
@@ -387,9 +405,7 @@ class Export(Struct, frozen=True):
     held_out_rows: NonNegativeInt = 0
     """The number of rows on which `lost` was measured."""
     borders: Annotated[dict[ShortStr, CutPoint], Meta(max_length=MAX_ITEMS)] = {}
-    """The cut point after each block, in order. It is empty unless the blocks form a plain chain from one input to one
-    output, with independent rows.
-    """
+    """The cut point after each block, in order. It is empty if the model cannot be cut."""
     exits: Annotated[dict[ShortStr, ExitHead], Meta(max_length=MAX_ITEMS)] = {}
     """The exit head of each block that has one. It needs `borders`, and the last block never has one."""
     exit_table: ExitTable | None = None

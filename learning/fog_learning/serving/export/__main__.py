@@ -51,7 +51,7 @@ def main() -> int:
     parser.add_argument(
         "--claimed",
         type=Path,
-        help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none",
+        help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, and add its blocks",
     )
     parser.add_argument(
         "--cpu-s",

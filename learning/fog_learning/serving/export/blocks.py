@@ -1,79 +1,286 @@
-"""Cuts an ONNX model into one model per block, so that inference can be split between machines.
+"""Cuts a finished ONNX file into blocks, which give its outputs when they run one after the other (ADR 110).
 
-A block is a run of consecutive layers, and its cut point is the tensor that it outputs. Each block takes, by name,
-inputs of the full model or outputs of earlier blocks. Cuts are tested by running the blocks on random inputs in a
-`ProbeSession`, a thin wrapper of onnxruntime.
+Each block is a model of its own. It takes all tensors that cross the cut before it, and gives all that cross the next.
+The cuts are tested by running the blocks on random inputs, one block at a time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import accumulate, pairwise
+from math import inf, prod
+from typing import Any, Final
 
 import numpy as np
 from msgspec.structs import replace
-from onnx import GraphProto, ModelProto, ValueInfoProto
+from onnx import GraphProto, ModelProto, TensorProto, ValueInfoProto, helper, shape_inference
 
-from fog_learning.serving.export.graph import BlockModel, all_nodes
-from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
+from fog_common.errors import ConfigError
+from fog_common.files.store import stored_file
+from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Export, TensorSpec
+from fog_learning.models.pretrained.graph_parts import without_weights
+from fog_learning.serving.export.cut_points import DataFlow
+from fog_learning.serving.export.graph import required_inputs
+from fog_learning.serving.export.memory import estimate_session_memory, peak_live_bytes
+from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, random_inputs
+from fog_learning.serving.inference.checks import DTYPES, has_varying_cost
+from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY
+from fog_learning.serving.inference.onnx_sessions import runtime_session
+from fog_learning.serving.inference.session import Feed
 
-
-def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
-    """Yield the name and the ONNX model of each block, in order."""
-    full_model = model.proto
-    available = {info.name: info for info in full_model.graph.input}
-    for name, cut_point in model.cut_points.items():
-        used = _upstream_tensors(full_model.graph, cut_point.name, available)
-        block = ModelProto(
-            ir_version=full_model.ir_version,
-            producer_name=full_model.producer_name,
-            opset_import=full_model.opset_import,
-        )
-        block.graph.name = name
-        block.graph.input.extend(info for tensor_name, info in available.items() if tensor_name in used)
-        block.graph.node.extend(
-            node
-            for node in full_model.graph.node
-            if any(tensor_name in used and tensor_name not in available for tensor_name in node.output)
-        )
-        block.graph.initializer.extend(tensor for tensor in full_model.graph.initializer if tensor.name in used)
-        block.graph.output.append(cut_point)
-        available[cut_point.name] = cut_point
-        yield name, block
+TOLERANCE: Final = 4e-6
+"""If the blocks differ by more from the whole file, only the cuts that change no bit are kept."""
+RELATIVE_TOLERANCE: Final = 1e-5
+"""Those must then give the whole file's outputs within this share of the largest value."""
+MIN_DIVIDED_BYTES: Final = 4_000_000
+"""A block that has a name is cut further only from this size on."""
+MAX_SHAPE_VALUES: Final = 32
+"""A tensor of so few integers may be a shape, which a node cannot make up for its self-test."""
+_DATATYPES: Final[dict[np.dtype[Any], Any]] = {
+    np.dtype(dtype): name for name, dtype in DTYPES.items() if name != "BYTES"
+}
 
 
-def keep_exact_cut_points(model: BlockModel) -> BlockModel:
-    """Keep only the cut points that no other tensor crosses, and where a cut leaves the output bit-identical.
+def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) -> tuple[Export, dict[str, bytes]]:
+    """Return the export with its blocks, and their files by digest. A model that cannot be cut gets none.
 
-    The model must have one input. Skip connections and layers that onnxruntime fuses rule out a cut point. A block that
-    loses its cut point becomes part of the next one.
+    `content` is the checked file `export.whole`. `names` has the output tensor of each block that the model's author
+    has named, in order.
     """
-    session = ProbeSession(model.proto.SerializeToString())
-    example = random_inputs(session, PROBE_ROWS, 0)
-    expected = session.run(example)[0]
-
-    def is_exact(candidate: BlockModel) -> bool:
-        values = example
-        for _, block in block_models(candidate):
-            # The block is empty, or needs more than the output of the block before it.
-            if not block.graph.node or any(info.name not in values for info in block.graph.input):
-                return False
-            values = {block.graph.output[0].name: ProbeSession(block.SerializeToString()).run(values)[0]}
-        return np.array_equal(values[session.outputs[0].name], expected, equal_nan=True)
-
-    if is_exact(model):
-        return model
-    *inner_cut_points, final_cut_point = model.cut_points.items()
-    exact_cut_points: list[tuple[str, ValueInfoProto]] = []
-    for cut_point in inner_cut_points:
-        if is_exact(replace(model, cut_points=dict([*exact_cut_points, cut_point, final_cut_point]))):
-            exact_cut_points.append(cut_point)
-    return replace(model, cut_points=dict([*exact_cut_points, final_cut_point]))
+    cutter = _Cutter(export, content)
+    if len(names) < 2 and len(cutter.flow.layers) < 2:
+        return export, {}
+    try:
+        return cutter.cut(names)
+    except ConfigError:
+        return export, {}
 
 
-def _upstream_tensors(graph: GraphProto, value: str, available: Collection[str]) -> set[str]:
-    """Return the names of a tensor and of all tensors it is computed from, stopping at the `available` ones."""
-    used = {value}
-    for node in reversed(graph.node):
-        if any(name in used and name not in available for name in node.output):
-            used.update(name for nested_node in all_nodes([node]) for name in nested_node.input if name)
-    return used
+class _Cutter:
+    def __init__(self, export: Export, content: bytes) -> None:
+        self._export, self._content = export, content
+        self._model = ModelProto.FromString(without_weights(memoryview(content), "", 0))
+        self.flow = DataFlow(self._model.graph)
+        self._end = len(self.flow.steps)
+        self._infos: dict[str, ValueInfoProto] = {}
+        """The type and shape of each tensor, as far as they are certain."""
+        self._constant_sizes: dict[str, int] = {}
+
+    def cut(self, names: Mapping[str, str]) -> tuple[Export, dict[str, bytes]]:
+        signature, flow = self._export.signature, self.flow
+        whole = ProbeSession(self._content)
+        trials = []
+        length = signature.trial_length
+        for rows, each_length in ((1, length), (2, PROBE_LENGTHS[length]), (2, length)):
+            with suppress(ConfigError):
+                if len(trials) < 2:
+                    values = random_inputs(whole, rows, 0, each_length)
+                    feed = {name: np.asarray(values[name], dtype) for name, dtype in whole.dtypes.items()}
+                    trials.append(
+                        (feed, {spec.name: out for spec, out in zip(whole.outputs, whole.run(feed), strict=True)})
+                    )
+        del whole
+        tensors = self._describe_tensors([feed for feed, _ in trials])
+        sizes = {
+            name: prod(each.shape) * np.dtype(DTYPES[each.spec.datatype]).itemsize for name, each in tensors.items()
+        }
+        constants = {
+            name: (info.type.tensor_type.elem_type, tuple(axis.dim_value for axis in _axes(info)))
+            for name, info in self._infos.items()
+            if name not in tensors and info.type.tensor_type.elem_type
+        } | {tensor.name: (tensor.data_type, tuple(tensor.dims)) for tensor in flow.graph.initializer}
+        shapes = {name: shape for name, (_, shape) in constants.items()}
+        self._constant_sizes = {
+            name: prod(shape) * helper.tensor_dtype_to_np_dtype(datatype).itemsize
+            for name, (datatype, shape) in constants.items()
+        }
+        flops = flow.cumulative_flops(shapes | {name: each.shape for name, each in tensors.items()})
+        weight_bytes = list(accumulate((self._constant_bytes(at, at + 1) for at in range(self._end)), initial=0))
+        work = [
+            (a / max(1, flops[-1]) + b / max(1, weight_bytes[-1])) / 2 for a, b in zip(flops, weight_bytes, strict=True)
+        ]
+        *inner_names, (last_name, _) = names.items() or [("all", "")]
+        named = {flow.position_after(tensor): name for name, tensor in reversed(inner_names)}
+        named = {
+            at: name for at, name in named.items() if 0 < at < self._end and tensors.keys() >= {*flow.crossing(at)}
+        }
+        found = flow.good_positions(dict.fromkeys(self._names(0, self._end), inf) | sizes, work)
+        positions = [
+            position
+            for start, end in pairwise(sorted({0, *named, self._end}))
+            for position in (*(each for each in found if start < each < end), end)
+            if position == end or not named or weight_bytes[end] - weight_bytes[start] >= MIN_DIVIDED_BYTES
+        ]
+        if len(positions) > 1 and not self._matches(positions, trials, 0.0):
+            positions = self._exact_positions(positions, trials[0][0])
+            positions = positions if self._matches(positions, trials, RELATIVE_TOLERANCE) else []
+        if len(positions) < 2:
+            return self._export, {}
+        blocks, borders, contents = {}, {}, {}
+        block_names = _block_names(positions, {**named, self._end: last_name})
+        for name, (start, end) in zip(block_names, pairwise([0, *positions]), strict=True):
+            content = self._block(start, end)
+            blocks[name] = stored_file(content)
+            contents[blocks[name].digest] = content
+            steps = GraphProto(node=flow.steps[start:end])
+            live = {name: sizes.get(name, 0) for name in (*flow.crossing(start), *self._names(start, end))}
+            constant_bytes = self._constant_bytes(start, end)
+            memory = estimate_session_memory(content, constant_bytes, peak_live_bytes(steps, live), signature)
+            borders[name] = CutPoint(signature.outputs[0], float(flops[end] - flops[start]), memory=memory)
+            if end < self._end:
+                crossing = sorted(flow.crossing(end), key=lambda tensor: -sizes[tensor])
+                borders[name] = replace(
+                    borders[name], tensor=tensors[crossing[0]].spec, crossing=tuple(map(tensors.__getitem__, crossing))
+                )
+        export = replace(self._export, blocks=blocks, borders=borders, flops=self._export.flops or float(flops[-1]))
+        return export, contents
+
+    def _describe_tensors(self, feeds: Sequence[Feed]) -> dict[str, CrossingTensor]:
+        """Return the tensors that can travel, and complete `_infos` with what the trials show."""
+        observed = [dict(self._observe(feed)) for feed in feeds]
+        graph = self._model.graph
+        with suppress(shape_inference.InferenceError):
+            graph = shape_inference.infer_shapes(self._model, data_prop=True).graph
+        self._infos = {info.name: info for info in (*graph.value_info, *graph.input)}
+        # Otherwise an axis that was the same in all trials may still differ in a request.
+        trusts_trials = not has_varying_cost(self._export.signature)
+        tensors = {}
+        for name, (dtype, shape, values) in observed[0].items():
+            other_shape = observed[-1][name][1]
+            if len(name) > 128 or len(shape) != len(other_shape) or dtype not in _DATATYPES:
+                continue
+            axes = _axes(self._infos[name]) if name in self._infos else ()
+            declared = [axis.dim_value or axis.dim_param or None for axis in axes]
+            lengths: list[int | str | None] = []
+            for axis, (first, second) in enumerate(zip(shape, other_shape, strict=True)):
+                known = declared[axis] if len(declared) == len(shape) else None
+                is_fixed = first == second and (trusts_trials or known == first)
+                lengths.append(first if is_fixed else known if isinstance(known, str) else None)
+            self._infos[name] = helper.make_tensor_value_info(name, helper.np_dtype_to_tensor_dtype(dtype), lengths)
+            spec = TensorSpec(name, _DATATYPES[dtype], tuple(size if isinstance(size, int) else -1 for size in lengths))
+            kind: Any = "activation" if name in self.flow.activations else "input" if name in self.flow.raw else "other"
+            tensors[name] = CrossingTensor(spec, shape, kind, values)
+        return tensors
+
+    def _observe(self, feed: Feed) -> Iterator[tuple[str, tuple[np.dtype[Any], tuple[int, ...], tuple[int, ...]]]]:
+        """Yield each tensor's type, its shape and, for a few integers, its values. It runs layer by layer."""
+        start = 0
+        for end in (*self.flow.layers[1:], self._end):
+            inputs = [
+                helper.make_tensor_value_info(name, helper.np_dtype_to_tensor_dtype(array.dtype), None)
+                for name, array in feed.items()
+            ]
+            outputs = [ValueInfoProto(name=name) for name in self._names(start, end)]
+            values = feed | _run(self._write(start, end, inputs, outputs), feed)
+            values = {name: value for name, value in values.items() if isinstance(value, np.ndarray)}
+            for name, array in values.items():
+                is_shape = array.dtype.kind == "i" and array.size <= MAX_SHAPE_VALUES
+                yield name, (array.dtype, array.shape, tuple(array.ravel().tolist()) if is_shape else ())
+            if values.keys() >= {*self.flow.crossing(end)}:
+                start, feed = end, {name: values[name] for name in self.flow.crossing(end)}
+
+    def _names(self, start: int, end: int) -> list[str]:
+        """Return what these steps make, and the inputs if they begin the model."""
+        made = [name for node in self.flow.steps[start:end] for name in node.output if name]
+        return made if start else [*self.flow.crossing(0), *made]
+
+    def _constant_bytes(self, start: int, end: int) -> int:
+        """Return the size of the constants that these steps need, with those that are computed from others."""
+        _, needed = self.flow.constants_for(self.flow.steps[start:end], ())
+        return sum(self._constant_sizes.get(name, 0) for name in needed)
+
+    def _matches(self, positions: Sequence[int], trials: Sequence[tuple[Feed, Feed]], share: float) -> bool:
+        feeds = [feed for feed, _ in trials]
+        for start, end in pairwise([0, *positions]):
+            block = self._block(start, end)
+            feeds = [_run(block, feed) for feed in feeds]
+        return all(
+            _are_close(feed, expected, TOLERANCE, share) for feed, (_, expected) in zip(feeds, trials, strict=True)
+        )
+
+    def _exact_positions(self, positions: Sequence[int], feed: Feed) -> list[int]:
+        """Drop the cuts that change any bit, as those do that part two operators which the runtime would fuse."""
+        kept = [0]
+        values = _run(self._block(0, positions[0]), feed)
+        for position, end in pairwise(positions):
+            joined = _run(self._block(kept[-1], end), feed)
+            if _are_close(_run(self._block(position, end), values), joined):
+                kept.append(position)
+                feed = values
+            values = joined
+        return [*kept[1:], self._end]
+
+    def _block(self, start: int, end: int) -> bytes:
+        def at(position: int) -> list[ValueInfoProto]:
+            return [self._infos[name] for name in self.flow.crossing(position)]
+
+        graph = self._model.graph
+        inputs = at(start) if start else required_inputs(graph)
+        return self._write(start, end, inputs, at(end) if end < self._end else graph.output, self._infos)
+
+    def _write(
+        self,
+        start: int,
+        end: int,
+        inputs: Iterable[ValueInfoProto],
+        outputs: Sequence[ValueInfoProto],
+        infos: Mapping[str, ValueInfoProto] | None = None,
+    ) -> bytes:
+        model, steps = self._model, self.flow.steps[start:end]
+        constant_nodes, needed = self.flow.constants_for(steps, (info.name for info in outputs))
+        weights = [tensor for tensor in model.graph.initializer if tensor.name in needed]
+        block = ModelProto(
+            ir_version=max(model.ir_version, 4),  # before that, weights had to be inputs too
+            opset_import=model.opset_import,
+            functions=model.functions,
+            graph=helper.make_graph([*constant_nodes, *steps], "block", [*inputs], outputs, weights),
+        )
+        declared = {info.name for info in model.graph.value_info} - {info.name for info in outputs}
+        made = (name for node in steps for name in node.output)
+        block.graph.value_info.extend(infos[name] for name in made if infos and name in declared)
+        if not start:  # the node that takes the requests needs these
+            block.metadata_props.extend(
+                prop for prop in model.metadata_props if prop.key in ("tokenizer", TRAINING_TABLE_KEY)
+            )
+        for tensor in block.graph.initializer:
+            if tensor.data_location == TensorProto.EXTERNAL:
+                _, offset, length = (entry.value for entry in tensor.external_data)
+                tensor.raw_data = self._content[int(offset) : int(offset) + int(length)]
+                tensor.ClearField("external_data")
+                tensor.ClearField("data_location")
+        content: bytes = block.SerializeToString(deterministic=True)
+        return content
+
+
+def _block_names(positions: Sequence[int], named: Mapping[int, str]) -> list[str]:
+    """The parts of a named block get numbers, apart from the last, so that a cut after it stays where it was."""
+    if len(named) == 1:
+        return [f"b{number}" for number in range(1, len(positions) + 1)]
+    names: list[str] = []
+    for start, end in pairwise(sorted({0, *named})):
+        parts = range(1, sum(start < position <= end for position in positions) + (end not in positions))
+        names += [*(f"{named[end][:120]}-{number}" for number in parts), *[named[end]] * (end in positions)]
+    return names
+
+
+def _axes(info: ValueInfoProto) -> Sequence[Any]:
+    return list(info.type.tensor_type.shape.dim)
+
+
+def _run(block: bytes, feed: Feed) -> Feed:
+    try:
+        session = runtime_session(block)
+        return {info.name: value for info, value in zip(session.get_outputs(), session.run(None, feed), strict=True)}
+    except Exception as error:  # onnxruntime's exceptions have no common base class
+        raise ConfigError(f"a block does not run: {error}") from None
+
+
+def _are_close(actual: Feed, expected: Feed, difference: float = 0.0, share: float = 0.0) -> bool:
+    def is_close(one: Any, other: Any) -> bool:
+        if one.shape != other.shape or other.dtype.kind != "f":
+            return np.array_equal(one, other)
+        largest = np.abs(other[np.isfinite(other)]).max(initial=0)
+        return np.allclose(one, other, 0, difference + share * largest, equal_nan=True)
+
+    return all(is_close(actual[name], array) for name, array in expected.items())

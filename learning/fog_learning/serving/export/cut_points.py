@@ -1,86 +1,122 @@
-"""Finds where an exported ONNX model can be split between nodes for inference.
+"""Finds where any ONNX graph can be cut, from the order of its operators. It runs nothing.
 
-The model has been cut into blocks of consecutive layers, and a cut point is the tensor that one block passes to the
-next. Each block is run on random rows (examples) in a `ProbeSession`, a thin wrapper of onnxruntime, to observe the
-shape of that tensor. The `Signature` describes the full model's inputs and outputs.
+A *step* is an operator that depends on the inputs, and a *layer* a step that multiplies by weights or looks them up.
+Position p lies before step p. Whatever an earlier step has made and a later one reads crosses there, masks and shapes
+included. Constants never cross, since each block gets those that it needs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from math import prod
 from typing import Final
 
-from fog_common.errors import ConfigError
-from fog_common.wire.serving.deployment import CutPoint, Signature, TensorSpec
-from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
-from fog_learning.serving.export.scale import SCALE_INPUTS
+from onnx import GraphProto, NodeProto
 
-_MAX_AXES: Final = 32
-"""The most axes that a TensorSpec may have."""
+from fog_learning.serving.export.graph import all_nodes, required_inputs
+
+MAX_BLOCKS: Final = 32
+"""About how many blocks a model gets. More would balance a chain better, but each costs a little time in every run."""
+NEIGHBOURS: Final = 3
+"""A cut is used only if no fewer activations cross within this many layers. That keeps attention in one piece."""
+_PRODUCTS: Final = {"Gemm", "MatMul", "MatMulInteger", "QLinearMatMul", "Einsum", "LSTM", "GRU", "RNN"}
+_CONVOLUTIONS: Final = {"Conv", "ConvTranspose", "ConvInteger", "QLinearConv"}
+_SHAPE_OPS: Final = ("Shape", "Size")
+_COMPARISONS: Final = ("Equal", "Less", "LessOrEqual", "Greater", "GreaterOrEqual")
+
+Shapes = Mapping[str, tuple[int, ...]]
 
 
-class CutPointCollector:
-    """Collects cut points from a model's blocks, which are added in order.
+def names_read(node: NodeProto) -> set[str]:
+    return {name for nested_node in all_nodes([node]) for name in nested_node.input if name}
 
-    The model has cut points only if it is sequential, meaning that each block takes exactly the output of the one
-    before.
-    """
 
-    def __init__(self, signature: Signature) -> None:
-        self._signature = signature
-        # `batches` means that the rows are independent of each other, so that requests can be batched.
-        self._is_sequential = (
-            signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
-        )
-        self._block_outputs: dict[str, TensorSpec] = {}
+class DataFlow:
+    """The steps of a graph whose operators are sorted."""
 
-    def add_block(self, name: str, block: ProbeSession) -> None:
-        expected_input = next(reversed(self._block_outputs.values()), self._signature.inputs[0])
-        # If each node normalises its data differently (`own_scale`), the first block also takes the node's parameters.
-        # `block.inputs` leaves those out, whereas `block.dtypes` has an entry for every input.
-        scale_inputs = SCALE_INPUTS if self._signature.own_scale and not self._block_outputs else ()
-        self._is_sequential = (
-            self._is_sequential
-            and block.inputs == (expected_input,)
-            and tuple(block.dtypes) == (expected_input.name, *scale_inputs)
-            and len(block.outputs) == 1
-        )
-        if self._is_sequential and (tensor := batched_output_spec(block)):
-            self._block_outputs[name] = tensor
-        else:
-            self._is_sequential = False
+    def __init__(self, graph: GraphProto) -> None:
+        self.graph = graph
+        self._made_at = {info.name: -1 for info in required_inputs(graph)}
+        variable, steps = dict(self._made_at), []
+        self._constant_makers: dict[str, int] = {}
+        for index, node in enumerate(graph.node):
+            if not (sources := [variable[name] for name in names_read(node) if name in variable]):
+                self._constant_makers |= dict.fromkeys(node.output, index)
+                continue
+            variable |= dict.fromkeys(filter(None, node.output), index)
+            # A shape is read as soon as its tensor exists, so that the tensor need not cross for it.
+            steps.append((max(sources) + 0.5 if node.op_type in _SHAPE_OPS else index, node))
+        self.steps = [node for _, node in sorted(steps, key=lambda step: step[0])]
+        self.activations: set[str] = set()
+        self.raw = {name for name in self._made_at if "mask" not in name.lower()}
+        """The inputs, and what follows from them without a layer, apart from masks and shapes."""
+        self.layers: list[int] = []
+        read_until: dict[str, int] = {}
+        for position, node in enumerate(self.steps):
+            read, made = names_read(node), [*filter(None, node.output)]
+            read_until |= dict.fromkeys(read, position)
+            self._made_at |= dict.fromkeys(made, position)
+            weights = node.input[:1] if node.op_type == "Gather" else node.input[:2]
+            if node.op_type in (*_PRODUCTS, *_CONVOLUTIONS, "Gather") and not variable.keys() >= {*weights}:
+                self.layers.append(position)
+                self.activations.update(made)
+            elif node.op_type not in _SHAPE_OPS and not self.activations.isdisjoint(read):
+                self.activations.update(made)
+            elif node.op_type not in (*_SHAPE_OPS, *_COMPARISONS) and not self.raw.isdisjoint(read):
+                self.raw.update(made)
+        read_until |= {info.name: len(self.steps) for info in graph.output}
+        self._crossing: list[list[str]] = [[] for _ in range(len(self.steps) + 1)]
+        for name, made_at in self._made_at.items():
+            for position in range(made_at + 1, read_until.get(name, 0) + 1):
+                self._crossing[position].append(name)
 
-    def cut_points(self, flops: Mapping[str, float]) -> dict[str, CutPoint]:
-        """Return the cut point after each block, or an empty dict if the model is not sequential.
+    def position_after(self, tensor: str) -> int:
+        return self._made_at.get(tensor, -1) + 1
 
-        `flops` is by block, in order. The FLOPs of a block without a cut point count towards the next block.
+    def crossing(self, position: int) -> list[str]:
+        return self._crossing[position]
+
+    def constants_for(self, steps: Iterable[NodeProto], outputs: Iterable[str]) -> tuple[list[NodeProto], set[str]]:
+        """Return the operators that make the constants of these steps, and all names that either of them reads."""
+        needed, indices = set[str](), set()
+        unseen = [*outputs, *(name for node in steps for name in names_read(node))]
+        while unseen:
+            if (name := unseen.pop()) not in needed:
+                needed.add(name)
+                if name in self._constant_makers:
+                    indices.add(self._constant_makers[name])
+                    unseen += names_read(self.graph.node[self._constant_makers[name]])
+        return [self.graph.node[index] for index in sorted(indices)], needed
+
+    def cumulative_flops(self, shapes: Shapes) -> list[int]:
+        """Return the FLOPs before each position. Only products and convolutions count."""
+
+        def flops(node: NodeProto) -> int:
+            if node.op_type not in _PRODUCTS | _CONVOLUTIONS or not (result := shapes.get(node.output[0])):
+                return 0
+            if node.op_type in _PRODUCTS:
+                return 2 * prod(result) * prod(shapes.get(node.input[0], ())[-1:])
+            kernel = shapes.get(node.input[3 if node.op_type == "QLinearConv" else 1], ())
+            return 2 * prod(shapes[node.input[0]] if node.op_type == "ConvTranspose" else result) * prod(kernel[1:])
+
+        return list(accumulate(map(flops, self.steps), initial=0))
+
+    def good_positions(self, sizes: Mapping[str, float], work: Sequence[float]) -> list[int]:
+        """Return positions that few tensors cross, about MAX_BLOCKS of them at even distances in `work`.
+
+        `sizes` has the bytes of each tensor, or infinity if it cannot travel. `work` rises to 1 along the positions.
         """
-        ends_at_model_output = tuple(self._block_outputs.values())[-1:] == self._signature.outputs
-        if not self._is_sequential or not ends_at_model_output:
-            return {}
-        flops_by_cut_point = {}
-        pending_flops = 0.0
-        for name, block_flops in flops.items():
-            pending_flops += block_flops
-            if name in self._block_outputs:
-                flops_by_cut_point[name] = pending_flops
-                pending_flops = 0.0
-        return {
-            name: CutPoint(tensor, flops_by_cut_point.get(name, 0.0)) for name, tensor in self._block_outputs.items()
-        }
 
+        def size(position: int) -> float:
+            return sum(sizes[name] for name in self.crossing(position))
 
-def batched_output_spec(session: ProbeSession) -> TensorSpec | None:
-    """Return the model's first output, or None unless it has one fixed-shape row for each input row.
-
-    It finds out by running one random row, and then a batch of them, both from seed 0.
-    """
-    try:
-        single_shape, batch_shape = (session.run(random_inputs(session, rows, 0))[0].shape for rows in (1, PROBE_ROWS))
-    except ConfigError:
-        return None
-    output = session.outputs[0]
-    row_shape = single_shape[1:]
-    if single_shape[:1] != (1,) or batch_shape != (PROBE_ROWS, *row_shape) or len(single_shape) > _MAX_AXES:
-        return None
-    return TensorSpec(output.name, output.datatype, (-1, *row_shape))
+        # Of equal ones the latest is best, because the runtime fuses a layer with the steps after it.
+        gaps = [min(range(end, layer, -1), key=size) for layer, end in pairwise(self.layers)]
+        gaps = [position for position in gaps if size(position) < float("inf")]
+        counts = [len(self.activations.intersection(self.crossing(position))) for position in gaps]
+        by_window: dict[int, list[int]] = {}
+        for index, position in enumerate(gaps):
+            if counts[index] == min(counts[max(0, index - NEIGHBOURS) : index + NEIGHBOURS + 1]):
+                by_window.setdefault(int(MAX_BLOCKS * work[position]), []).append(position)
+        return [min(positions, key=size) for positions in by_window.values()]

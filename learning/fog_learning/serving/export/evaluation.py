@@ -67,11 +67,11 @@ def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Ar
     try:
         for tensors in rows.batches(next(iter(blocks.values()))):
             for name, block in blocks.items():
-                block_output = block.run(tensors)[0]
-                tensors[block.outputs[0].name] = block_output
+                outputs = block.run(tensors)
+                tensors.update(zip((spec.name for spec in block.outputs), outputs, strict=True))
                 if name in heads:
                     scores[name].append(heads[name].run(tensors)[0])
-            final_scores.append(block_output)
+            final_scores.append(outputs[0])
     except ConfigError:
         raise ConfigError(_RUN_FAILED_MESSAGE) from None
     return {name: np.concatenate(batches) for name, batches in scores.items()}, np.concatenate(final_scores)

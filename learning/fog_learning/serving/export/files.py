@@ -11,21 +11,20 @@ A file is first screened (checked without running it), and then run on random in
 from __future__ import annotations
 
 import errno
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
-import psutil
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import disk_space_error, stored_file
-from fog_common.wire.serving.deployment import ExitHead, Export, Precision, Signature
+from fog_common.wire.serving.deployment import CutPoint, ExitHead, Export, Precision, Signature, TensorSpec
 from fog_learning.serving.export import OUT_OF_MEMORY_MARKERS
-from fog_learning.serving.export.blocks import block_models
-from fog_learning.serving.export.cut_points import CutPointCollector
+from fog_learning.serving.export.blocks import cut_into_blocks
 from fog_learning.serving.export.declarations import BOXES_KEY
 from fog_learning.serving.export.detector_signature import describe_detector
 from fog_learning.serving.export.graph import BlockModel, parse_model
@@ -39,8 +38,6 @@ from fog_learning.serving.inference.checks import has_varying_cost
 
 BATCH_ROWS: Final = 32
 """The batch size for which memory is estimated, and in which exports are evaluated."""
-MEMORY_GRANULARITY_BYTES: Final = 64 << 20
-"""Measured memory is rounded down to this step, so that a typical model always gets the same estimate."""
 
 
 class ExportFiles(Struct, frozen=True):
@@ -69,7 +66,6 @@ class ExportFiles(Struct, frozen=True):
 def check_onnx_file(content: bytes) -> ExportFiles:
     """Validate any ONNX file, and return it as an export without blocks. Raises ConfigError if it may not be served."""
     constant_tensor_bytes, peak_bytes_per_row = screen_model(content)
-    rss_before = psutil.Process().memory_info().rss
     session = ProbeSession(content)
     if any(spec.datatype == "BYTES" for spec in session.inputs):
         check_strings(content)
@@ -81,11 +77,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
         _check_suppression(content, signature)
     else:
         _check_worst_case(content, signature)
-    rss_growth = psutil.Process().memory_info().rss - rss_before
-    tokenizer = session.metadata["tokenizer"] if signature.text else ""  # only for a model that takes texts
-    memory = estimate_session_memory(len(content), constant_tensor_bytes, peak_bytes_per_row, signature, tokenizer)
-    measured_load_bytes = rss_growth - rss_growth % MEMORY_GRANULARITY_BYTES
-    memory = replace(memory, load_bytes=max(memory.load_bytes, measured_load_bytes))
+    memory = estimate_session_memory(content, constant_tensor_bytes, peak_bytes_per_row, signature)
     export = Export(
         "float32",
         stored_file(content),
@@ -142,29 +134,29 @@ def _run_once(content: bytes, signature: Signature) -> None:
     session.run(random_inputs(session, 1, 0, signature.trial_length))
 
 
-def build_export_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:
-    """Return the files of a model, its blocks and its side heads. Raises ConfigError as `check_onnx_file` does."""
-    full_model = check_onnx_file(model.proto.SerializeToString(deterministic=True))
-    blocks = {}
-    contents = dict(full_model.contents)
-    collector = CutPointCollector(full_model.export.signature)
-    for name, block in block_models(model):
-        if len(model.cut_points) > 1:
-            content = block.SerializeToString(deterministic=True)
-        else:  # the only "cut point" is the model's output, so the one block is the full model
-            content = full_model.full_model_bytes
-        blocks[name] = stored_file(content)
-        contents[blocks[name].digest] = content
-        collector.add_block(name, ProbeSession(content))
-    cut_points = collector.cut_points(model.block_flops)
-    exits = {}
-    for name in model.heads:
-        if name not in cut_points:
-            continue
-        content = head_model(model, name).SerializeToString(deterministic=True)
-        exits[name] = ExitHead(stored_file(content), float(model.heads[name].flops))
-        contents[exits[name].file.digest] = content
-    export = replace(
-        full_model.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=cut_points, exits=exits
-    )
-    return ExportFiles(export, contents)
+def with_blocks(files: ExportFiles, names: Mapping[str, str]) -> ExportFiles:
+    """Cut a checked file. `names` has the output tensor of each block that has a name."""
+    export, blocks = cut_into_blocks(files.export, files.full_model_bytes, names)
+    return ExportFiles(export, files.contents | blocks)
+
+
+def build_export_files(model: BlockModel, precision: Precision = "float32", cuts: bool = True) -> ExportFiles:
+    """Return the files of a model, its blocks and its side heads. Raises ConfigError as `check_onnx_file` does.
+
+    Without `cuts` there is only the whole file, and `borders` tells the coordinator's check the names of the blocks.
+    """
+    files = check_onnx_file(model.proto.SerializeToString(deterministic=True))
+    files = replace(files, export=replace(files.export, precision=precision, flops=float(model.flops)))
+    names = {block: info.name for block, info in model.cut_points.items()}
+    if not cuts:
+        borders = {block: CutPoint(TensorSpec(tensor[:128], "FP32", ())) for block, tensor in names.items()}
+        return replace(files, export=replace(files.export, borders=borders))
+    files = with_blocks(files, names)
+    heads = {
+        name: head_model(model, name).SerializeToString(deterministic=True)
+        for name, cut_point in files.export.borders.items()
+        if name in model.heads and len(cut_point.crossing or ()) == 1
+    }
+    exits = {name: ExitHead(stored_file(content), float(model.heads[name].flops)) for name, content in heads.items()}
+    contents = {exits[name].file.digest: content for name, content in heads.items()}
+    return ExportFiles(replace(files.export, exits=exits), files.contents | contents)

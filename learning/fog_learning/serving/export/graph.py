@@ -31,8 +31,6 @@ class BlockModel(Struct, frozen=True):
     """The output of each block, in order. The last one is the model's output."""
     flops: float = 0.0
     """The FLOPs of one row, or 0 if unknown."""
-    block_flops: dict[str, float] = {}
-    """The FLOPs of one row in each block, in order, including blocks without a cut point. Empty if unknown."""
     heads: dict[str, BlockModel] = {}
     """The early-exit classifiers by block, which `proto` does not contain. Each takes its block's float32 output."""
 
@@ -47,7 +45,6 @@ class GraphWriter:
         self.graph = self.proto.graph
         self.graph.name = "model"
         self.cut_points: dict[str, ValueInfoProto] = {}
-        self.block_flops: dict[str, float] = {}
 
     def constant(self, name: str, values: Any, dtype: Any = np.float32) -> str:
         """Add a constant tensor, and return its name."""

@@ -12,15 +12,16 @@ from itertools import accumulate
 from math import prod
 from typing import Final
 
-from onnx import GraphProto
+from onnx import GraphProto, ModelProto
 
 from fog_common.wire.serving.deployment import SessionMemory, Signature
+from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 
 LOAD_COPIES: Final = 2.15
-"""The copies that a loading session holds of the file (read and parsed) and of the weights (as stored, and rearranged
-for the runtime's kernels).
+"""The copies that a loading session holds of what it parses (read and parsed), and of the weights that it computes or
+converts (as stored, and rearranged for the runtime's kernels).
 """
 ARENA_FACTOR: Final = 1.9
 """The runtime's memory relative to the live tensors. Operators have workspaces, and buffers are reused only at equal
@@ -30,24 +31,38 @@ INPUT_COPIES: Final = 5
 """The copies of a row outside the runtime: in network frames, in the request, for hashing it, and in the batch."""
 TOKENIZER_COPIES: Final = 30
 """The memory of a tokenizer's tables, as a multiple of the size of its JSON."""
+STREAMED_OPS: Final = ("MatMul", "Gemm", "MatMulInteger", "Gather", "Add")
+"""Operators whose weights the runtime takes as they are stored."""
 FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 """Operators that write into the output of a convolution before them."""
 
 
-def estimate_session_memory(
-    file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = ""
-) -> SessionMemory:
+def estimate_session_memory(content: bytes, constant_bytes: int, row_bytes: int, signature: Signature) -> SessionMemory:
     """Estimate the memory for loading, at rest and per row.
 
     `constant_bytes` is the size of the tensors that do not depend on the input, and `row_bytes` the peak size of the
-    others for one row. `tokenizer` is the JSON of a text model's tokenizer.
+    others for one row.
+
+    The runtime reads large weights from the file one by one, and holds each twice only while it rearranges it. But it
+    converts all convolutions before it frees any, and so it does with weights that are computed, as from float16.
     """
-    weight_bytes = max(constant_bytes, file_bytes)
+    parsed = without_weights(memoryview(content), "", 0)
+    model = ModelProto.FromString(parsed)
+    sizes = {
+        tensor.name: int(tensor.external_data[-1].value) for tensor in model.graph.initializer if tensor.external_data
+    }
+    users = {name: node.op_type for node in model.graph.node for name in node.input}
+    weight_bytes = max(constant_bytes, len(content))
+    converted_bytes = weight_bytes - sum(size for name, size in sizes.items() if users.get(name) in STREAMED_OPS)
+    largest_bytes = max((size for name, size in sizes.items() if users.get(name) != "Gather"), default=0)
+    tokenizer = next((prop.value for prop in model.metadata_props if prop.key == "tokenizer"), "")
     # The size of one row, with every other dynamic axis taken as 1.
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
-    resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
+    resident_bytes = weight_bytes + (TOKENIZER_COPIES * len(tokenizer) if signature.text else 0)
     return SessionMemory(
-        load_bytes=int(LOAD_COPIES * (file_bytes + weight_bytes)),
+        load_bytes=resident_bytes
+        + largest_bytes
+        + int(LOAD_COPIES * len(parsed) + (LOAD_COPIES - 1) * converted_bytes),
         held_bytes=resident_bytes,
         row_bytes=int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes,
     )

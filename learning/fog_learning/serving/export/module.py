@@ -12,7 +12,6 @@ extra outputs. Those are the cut points, at which inference may be split between
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import pairwise
 from typing import Any, Final
 
 import torch
@@ -33,7 +32,7 @@ from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, batched_value_info, strip_source_info
+from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, strip_source_info
 from fog_learning.serving.export.probe import COMPARISON_BATCH_SIZES, TOLERANCE, ProbeSession, largest_difference
 from fog_learning.serving.export.result import ERROR_SUBJECT
 from fog_learning.serving.export.tracing import export_to_onnx
@@ -91,8 +90,7 @@ def write_module(
     """Add a custom module to the graph, and return the name of its output and its FLOPs per row.
 
     `card` is the result's description of its model. `allow_models` lists the model code that may run on this node, and
-    `files` its files of pretrained weights. The cut points are only candidates, which `blocks.keep_exact_cut_points`
-    tests.
+    `files` its files of pretrained weights. The cut points are only candidates, which `cut_into_blocks` tests.
 
     Raises:
         Refused: The module may not run here.
@@ -117,12 +115,7 @@ def write_module(
     )
     output, *block_inputs = _insert_graph(writer, proto, [value])
     # `block_inputs` begins with the second block's, so each name is paired with the tensor that follows its block.
-    for name, info in zip(block_names, block_inputs, strict=False):
-        tensor = info.type.tensor_type
-        shape = tuple(dim.dim_value for dim in tensor.shape.dim)
-        if shape[:1] == (0,) and all(shape[1:]):  # only the first axis varies in length, which ONNX writes as 0
-            writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
-    writer.block_flops = _block_flops(module, block_names, spec)
+    writer.cut_points |= zip(block_names, block_inputs, strict=False)
     output_name = writer.add_cut_point(block_names[-1], output.name, outputs)
     return output_name, measure_as_one_block(module, spec.input_shape).flops
 
@@ -199,24 +192,6 @@ def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> 
     writer.graph.node.extend(graph.node)
     writer.graph.initializer.extend(graph.initializer)
     return list(graph.output)
-
-
-def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
-    """Return the FLOPs of one row from the start of each block to the start of the next."""
-    counter = FlopCounterMode(display=False)
-    flops_at_block_start = [0]
-    hooks = [
-        module.get_submodule(name).register_forward_pre_hook(
-            lambda *_: flops_at_block_start.append(counter.get_total_flops())
-        )
-        for name in names[1:]
-    ]
-    with torch.no_grad(), counter:
-        module(module_blocks.probe_examples(module, spec.input_shape, 2))
-    for hook in hooks:
-        hook.remove()
-    spans = pairwise([*flops_at_block_start, counter.get_total_flops()])
-    return {name: (end - start) / 2 for name, (start, end) in zip(names, spans, strict=True)}  # two rows were counted
 
 
 def _export_with_free_batch(module: nn.Module, example: Tensor, name: str) -> ModelProto:

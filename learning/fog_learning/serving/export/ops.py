@@ -32,7 +32,6 @@ from fog_learning.models import needs_torch_to_export
 from fog_learning.serving.exits.choice import MIN_TABLE_ROWS
 from fog_learning.serving.exits.table import exit_table
 from fog_learning.serving.export.backend import ExportBackend
-from fog_learning.serving.export.blocks import keep_exact_cut_points
 from fog_learning.serving.export.evaluation import compute_outputs, evaluate_metrics, exit_scores, metric_degradation
 from fog_learning.serving.export.files import ExportFiles, build_export_files
 from fog_learning.serving.export.graph import BlockModel
@@ -81,13 +80,8 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
         raise ConfigError(f"int8 needs rows to calibrate and evaluate it, but {reason}; use float16")
     elif precision == "float16":
         model = with_float16(model)
-    # Cut points are normally tested, and dropped if cutting there changes the output. That test needs a model with one
-    # input (no `sources`) and a cut before the end. A float32 model with side heads also keeps all cut points, because
-    # the coordinator compares these files with those that it has made itself.
-    keep_all_cut_points = (
-        bool(card.sources) or len(model.cut_points) < 2 or (precision == "float32" and bool(model.heads))
-    )
-    files = build_export_files(model if keep_all_cut_points else keep_exact_cut_points(model), precision)
+    # The coordinator's check makes the blocks. The node needs them only to measure the side heads.
+    files = build_export_files(model, precision, cuts=bool(model.heads))
     reported_metrics = {}
     if session is not None and held_out is not None:
         float32_metrics = evaluate_metrics(session, held_out)

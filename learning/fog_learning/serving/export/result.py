@@ -88,8 +88,8 @@ def _write_reconstruction_score(writer: GraphWriter, scaled: str, reconstructed:
 def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: ModelSpec, threshold: float) -> None:
     """End the graph with an anomaly score for each row, whether that exceeds the threshold, and where in a photo.
 
-    `scaled` names the model's inputs and `value` its outputs. The graph loses its cut points, because an autoencoder's
-    score needs the inputs, which would have to cross every cut, and `kmeans` has only one block.
+    `scaled` names the model's inputs and `value` its outputs. The blocks lose their names, because an autoencoder's
+    score needs the inputs, which cross every cut, and `kmeans` has only one block.
     """
     if traits_of(spec.name).gives_distances:
         write_distance_score(writer, value, spec.classes)
@@ -215,8 +215,7 @@ def build_result_model(
         write_sound_declaration(writer.proto, sound)
     # `windows` says how a client cuts a time series into examples.
     descriptions = (("classes", classes), ("features", features), ("windows", inputs.windows), *media)
-    # A model with side heads is served in blocks, which have no metadata.
-    training_table = None if sources or heads else _training_table(inputs)
+    training_table = None if sources else _training_table(inputs)
     conventions = None if inputs.conventions == TableConventions() else inputs.conventions
     of_tables = (
         ("conventions", conventions),
@@ -226,7 +225,7 @@ def build_result_model(
     for key, description in (*descriptions, *of_tables):
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
-    return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
+    return BlockModel(writer.proto, writer.cut_points, flops, heads)
 
 
 def _build_baselines(content: Buffer, card: ModelCard, inputs: Inputs) -> BlockModel:
@@ -249,7 +248,7 @@ def _build_detector(writer: GraphWriter, card: ModelCard, inputs: Inputs, arrays
     detector = Detector("yolo", output_names(card, inputs, spec), min_score, DETECTOR_MAX_OVERLAP)
     write_detector_declaration(writer.proto, detector)
     writer.proto.metadata_props.add(key="image", value=msgspec.json.encode(inputs.image).decode())
-    return BlockModel(writer.proto, writer.cut_points, spec.flops, writer.block_flops, {})
+    return BlockModel(writer.proto, writer.cut_points, spec.flops)
 
 
 def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec) -> str:

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 from onnx import ModelProto
@@ -23,7 +22,6 @@ from onnx import ModelProto
 from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.models import files_of
 from fog_common.wire.serving.deployment import ExitHead, Export
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.text import printable
@@ -31,16 +29,14 @@ from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
-from fog_learning.serving.export.cut_points import CutPointCollector
-from fog_learning.serving.export.files import ExportFiles, build_export_files, check_onnx_file
+from fog_learning.serving.export.blocks import cut_into_blocks
+from fog_learning.serving.export.files import ExportFiles, build_export_files, check_onnx_file, with_blocks
 from fog_learning.serving.export.frozen_base import export_with_base
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
 from fog_learning.serving.export.learner_file import check_learner_file
 from fog_learning.serving.export.plan import degradation_problem
-from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
 from fog_learning.serving.export.pushed import check_pushed_file
 from fog_learning.serving.export.result import ERROR_SUBJECT, build_result_model
-from fog_learning.serving.export.screening import screen_model
 
 MAX_NOTES: Final = 10
 """The most notes that are taken from a node's export."""
@@ -72,33 +68,35 @@ def export_source(
     if card is not None or is_result(content):
         result_card, _ = read_card(ERROR_SUBJECT, content, card)
         if (base := frozen_base_of(result_card.model)) is not None:
-            return export_with_base(content, result_card, base, weight_files or {}, store)
+            return with_blocks(export_with_base(content, result_card, base, weight_files or {}, store), {})
         return build_export_files(build_result_model(content, card))
     files = check_pushed_file(content)
     if files.export.signature.own_scale:
         raise ConfigError(
             "the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node"
         )
-    return files
+    return with_blocks(files, {})
 
 
 def verify_node_export(node_export: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
-    """Verify a node's export of a result, and return it with the signature, cut points and memory measured here.
+    """Verify a node's export of a result, and return it with the signature, blocks and memory that are made here.
+
+    The files of the blocks are put into the store.
 
     The node is trusted for the weights, the metric degradation (`lost`), the counts in the exit table and the FLOPs of
     a custom module. A float32 model with side heads is exported again here, and only its exit table is taken from the
     node.
 
     Raises:
-        ConfigError: A file may not be served or has other inputs or outputs than the result's model, the blocks do not
-            match the full model, or the metrics degrade too much.
+        ConfigError: A file may not be served or has other inputs or outputs than the result's model, or the metrics
+            degrade too much.
         BadFile: The store lacks a file.
     """
     card, _ = read_card(ERROR_SUBJECT, source, card)
     if node_export.parts or frozen_base_of(card.model) is not None:
         raise ConfigError("only the coordinator exports a model from sums that has a pretrained base")
     if card.learner is not UNSET:
-        return _check_learner_export(node_export, store)
+        return _with_stored_blocks(_check_learner_export(node_export, store), store, {})
     model = build_result_model(
         source,
         card,
@@ -107,7 +105,10 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         lambda writer, values, spec, *_: _write_placeholder_body(writer, values[0], spec, source),
     )
     if node_export.precision == "float32" and model.heads:
-        return _with_exit_table(build_export_files(model).export, node_export)
+        files = build_export_files(model)
+        for content in files.contents.values():
+            store.put(content)
+        return _with_exit_table(files.export, node_export)
     content = load_file(store, node_export.whole)
     measured = check_onnx_file(content).export
     actual = ModelProto.FromString(content)
@@ -120,20 +121,18 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if reason := degradation_problem(node_export.precision, node_export.lost, node_export.held_out_rows, "the node"):
         raise ConfigError(reason)
-    collector = CutPointCollector(measured.signature)
-    if node_export.blocks and not _blocks_match_full_model(ProbeSession(content), node_export, store, collector):
-        raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
-    cut_points = collector.cut_points(
-        model.block_flops or {name: cut_point.flops for name, cut_point in node_export.borders.items()}
-    )
-    checked = replace(
-        node_export,
-        signature=measured.signature,
-        memory_bytes=measured.memory_bytes,
-        memory=measured.memory,
-        borders=cut_points,
-    )
+    claimed = replace(measured, precision=node_export.precision, flops=node_export.flops, lost=node_export.lost)
+    names = {name: cut_point.tensor.name for name, cut_point in node_export.borders.items()}
+    checked = _with_stored_blocks(replace(claimed, held_out_rows=node_export.held_out_rows), store, names)
+    checked = replace(checked, exits=node_export.exits)
     return _with_exit_table(replace(checked, exits=_check_side_heads(checked, model, store)), node_export)
+
+
+def _with_stored_blocks(export: Export, store: FileStore, names: Mapping[str, str]) -> Export:
+    export, contents = cut_into_blocks(export, load_file(store, export.whole), names)
+    for content in contents.values():
+        store.put(content)
+    return export
 
 
 def _check_learner_export(node_export: Export, store: FileStore) -> Export:
@@ -160,7 +159,7 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
         head = check_onnx_file(load_file(store, node_export.exits[name].file)).export.signature
         head_outputs = [(spec.datatype, spec.shape) for spec in head.outputs]
         if (
-            head.inputs != (node_export.borders[name].tensor,)
+            head.inputs != tuple(each.spec for each in node_export.borders[name].crossing or ())
             or head.own_scale
             or not head.batches  # whether it can process several requests as one batch
             or head_outputs != [("FP32", node_export.signature.outputs[0].shape)]
@@ -173,7 +172,7 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
 
 def _with_exit_table(export: Export, node_export: Export) -> Export:
     """Return the export with the exit table that a node has measured on the same files."""
-    if set(files_of(export)) != set(files_of(node_export)):
+    if len({(each.whole, *(head.file for head in each.exits.values())) for each in (export, node_export)}) > 1:
         raise ConfigError(
             "the node's float32 files are not those of the coordinator; give both the same version of foglearn"
         )
@@ -181,38 +180,6 @@ def _with_exit_table(export: Export, node_export: Export) -> Export:
     if reason := table_problem(export):
         raise ConfigError(f"the table of the export's side heads is refused: {reason}")
     return export
-
-
-def _blocks_match_full_model(
-    full_model: ProbeSession, node_export: Export, store: FileStore, collector: CutPointCollector
-) -> bool:
-    """Whether running all blocks in order gives the full model's output. Each block is added to `collector`.
-
-    Rounding may differ, because the node chose the cut points on another processor.
-    """
-    tensors = random_inputs(full_model, PROBE_ROWS, 0)
-    model_output = full_model.outputs[0].name
-    expected = full_model.run(tensors)[0]
-    unread_outputs: set[str] = set()
-    for block_name, file in node_export.blocks.items():
-        content = load_file(store, file)
-        screen_model(content)  # refuses an invalid or unsafe file before it is run
-        block = ProbeSession(content)
-        if len(block.outputs) != 1:
-            return False
-        block_output = block.outputs[0].name
-        if block_output in tensors:
-            return False
-        try:
-            tensors[block_output] = block.run(tensors)[0]
-        except ConfigError:
-            return False
-        block_input_names = block.dtypes.keys()
-        unread_outputs = unread_outputs.difference(block_input_names) | {block_output}
-        collector.add_block(block_name, block)
-    if unread_outputs != {model_output} or tensors[model_output].shape != expected.shape:
-        return False
-    return np.allclose(tensors[model_output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)
 
 
 def _write_placeholder_body(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:

@@ -45,8 +45,6 @@ def write_blocks(
     `prefix` is put before the names of blocks and weights.
     """
     shape = spec.input_shape
-    # `facts` gives the size and the cost of each block.
-    writer.block_flops |= {prefix + block_costs.name: block_costs.flops for block_costs in spec.facts()}
     for block in spec.blocks:
         for layer in block.layers:
             value = _write_layer(writer, value, layer, shape, f"{prefix}{block.name}.{layer.name}", weights)
@@ -75,7 +73,6 @@ def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, w
         bias = writer.constant("junction.bias", weights["junction.bias"])
         value = writer.node("Gemm", [value, weight, bias], "junction.linear", transB=1)
         value = writer.reshape(value, shared.input_shape, "junction.rows")
-    writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
     return write_blocks(writer, writer.add_cut_point("junction", value, shared.input_shape), shared, weights)
 
 

@@ -24,7 +24,6 @@ from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.serving.deployment import Release, ServedColumn
 from fog_learning.data import Dataset
 from fog_learning.data.tables.encoding import encode_raw_rows
-from fog_learning.serving.export.blocks import keep_exact_cut_points
 from fog_learning.serving.export.evaluation import compute_outputs
 from fog_learning.serving.export.files import ExportFiles, build_export_files
 from fog_learning.serving.export.plan import ExportPlan
@@ -250,9 +249,7 @@ def test_float16_and_int8_are_calibrated_and_evaluated_on_a_nodes_raw_rows(preci
     calibration, held_out = calibration_and_test_rows(dataset, *arguments)
     full_session = ProbeSession(exported().full_model_bytes)
     files = build_export_files(
-        keep_exact_cut_points(
-            with_int8(model, calibration.batches(full_session)) if precision == "int8" else with_float16(model)
-        ),
+        (with_int8(model, calibration.batches(full_session)) if precision == "int8" else with_float16(model)),
         precision,
     )
     assert files.export.signature == signature
