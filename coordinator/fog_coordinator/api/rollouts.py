@@ -164,7 +164,7 @@ def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
     """Where no node reports alarms, nobody can confirm a fault, and agreement stays the gate."""
     if not job.source_names or not is_anomaly_detector(serving.active.export.signature):
         return False
-    if not serving.entries_hold_whole_model:
+    if not serving.entries_can_compare:
         return False
     return any(node.profile.reports_alarms for node in filter(None, map(core.node_table.get, job.roster)))
 

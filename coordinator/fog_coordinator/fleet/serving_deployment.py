@@ -36,7 +36,10 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     unsplit = _entry_deployment(serving, node, assignment.task)
 
     def with_split(release: Release) -> Release:
-        return replace(release, split=split_state.entry_split(assignment.task, release.version, release.export))
+        compares = unsplit.shadow or bool(unsplit.compare_on_labels)
+        return replace(
+            release, split=split_state.entry_split(assignment.task, release.version, release.export, compares)
+        )
 
     links = tuple(split_state.entries[assignment.task].helpers) if assignment.task in split_state.entries else ()
     return replace(

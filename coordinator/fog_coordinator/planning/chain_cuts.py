@@ -14,7 +14,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from fog_coordinator.planning.free_tasks import worker_bytes
-from fog_learning.core.costs.demands import ChainCosts
+from fog_learning.core.costs.demands import StageCosts
 from fog_learning.job.node_profile import NodeProfile
 
 LIMIT_STEP: Final = 0.96
@@ -36,7 +36,7 @@ class ChainFiller:
     """Fills chains over `nodes`, of which the first runs the root. `extra_bytes` is added to each node's memory."""
 
     def __init__(
-        self, costs: ChainCosts, roster: Sequence[NodeProfile], nodes: Sequence[NodeProfile], extra_bytes: int = 0
+        self, costs: StageCosts, roster: Sequence[NodeProfile], nodes: Sequence[NodeProfile], extra_bytes: int = 0
     ) -> None:
         self.costs, self.nodes, self.extra_bytes = costs, nodes, extra_bytes
         self.data_nodes = {profile.node for profile in roster}

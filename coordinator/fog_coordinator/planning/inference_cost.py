@@ -15,8 +15,9 @@ job's objective. The search itself is in `chain_search`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import accumulate, pairwise
-from math import prod
+from math import ceil
 from typing import Final
 
 from msgspec import Struct
@@ -28,16 +29,14 @@ from fog_coordinator.planning.training_cost import links_of, objective_value, tr
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import PlacementSection
-from fog_learning.serving.inference.checks import ITEM_BYTES
 from fog_learning.serving.inference.split_settings import (
-    Coding,
     CutKeys,
     block_flops,
     blocks_memory_bytes,
-    coding_before,
+    carries_inputs,
+    cut_bytes,
     frame_bytes,
-    row_bytes,
-    tensor_before,
+    keeps_first_block,
 )
 
 ENVELOPE_BYTES: Final = 266
@@ -45,6 +44,8 @@ ENVELOPE_BYTES: Final = 266
 
 It was derived from the result `cut_bytes` of `python -m bench --only cut`: half of it, less the bytes of the scores.
 """
+MAX_SEARCHED_CUTS: Final = 10
+"""The search takes time in the square of the cuts that it tries, so a long model gets those that send the least."""
 MAX_UTILISATION: Final = 0.95
 """Caps the queueing factor 1 / (1 - utilisation), so that a fully busy helper has a finite cost."""
 LOW_BATTERY_TIE_WEIGHT: Final = 1e-6
@@ -68,27 +69,17 @@ class ServingTask(Struct, frozen=True):
     """The fraction of its time that it computes for other entries."""
     may_see_inputs: bool = True
     may_see_activations: bool = True
-
-
-def blocks_fit(export: Export, blocks: Sequence[int], capacity_bytes: int) -> bool:
-    """Whether the blocks fit twice over, which leaves space for those of another cut or version."""
-    return 2 * blocks_memory_bytes(export, blocks) <= capacity_bytes
+    held_blocks: frozenset[int] = frozenset()
+    """The blocks that it holds for other entries."""
 
 
 def _sent_bytes(export: Export, plan: CutKeys, byte_inputs: bool) -> list[int]:
     """Return the bytes of a row that enters each block, and last those of its scores, which are not compressed."""
-    if not export.borders:
-        signature = export.signature
-        inputs, outputs = (
-            sum(prod(spec.concrete_shape(1, signature.trial_length)) * ITEM_BYTES[spec.datatype] for spec in specs)
-            for specs in (signature.inputs, () if signature.detector else signature.outputs)
-        )
-        return [frame_bytes(signature.accepted_image) if signature.accepted_image else inputs, outputs]
-    codings: list[Coding] = [
-        *(coding_before(export, block, plan.activations, byte_inputs) for block in range(export.block_count)),
-        "plain",
-    ]
-    return [row_bytes(tensor_before(export, block), coding, plan.activations) for block, coding in enumerate(codings)]
+    sizes = [cut_bytes(export, block, plan.activations, byte_inputs) for block in range(export.block_count + 1)]
+    if export.borders:
+        return sizes
+    image = export.signature.accepted_image
+    return [frame_bytes(image) if image else cut_bytes(export, 0), 0 if export.signature.detector else sizes[-1]]
 
 
 class ChainCostModel:
@@ -129,6 +120,10 @@ class ChainCostModel:
         """The fraction of rows that reach each block."""
         self._message_bytes = [ENVELOPE_BYTES + size for size in _sent_bytes(export, plan, byte_inputs)]
         """The size of the message that enters each block. The last one is that with the scores."""
+        self._carries_inputs = [carries_inputs(export, block) for block in range(self._blocks)]
+        self._memory_bytes = cache(
+            lambda held, start, stop: blocks_memory_bytes(export, held.union(range(start, stop)))
+        )
         self._cumulative_s = {task.task: list(accumulate(self._block_s(task), initial=0.0)) for task in tasks}
         """For each task, the prefix sums of its blocks' seconds."""
 
@@ -136,17 +131,34 @@ class ChainCostModel:
         """Return the cheapest chain, or None if none satisfies the fixed cuts and the nodes' memory and policies."""
         # Each task is one stage of the search, which a chain may skip. Several of the cheapest chains are kept, because
         # the best one may have too many hops.
-        priced_chains = best_chains(
-            self._blocks, [[task] for task in self._tasks], self._allowed_price, keep=len(self._tasks)
-        )
+        bounds = sorted({*self._fixed_boundaries} or {0, *self._searched_cuts(), self._blocks})
+
+        def in_blocks(segment: Segment[str]) -> Segment[str]:
+            return Segment(segment.stage, segment.location, bounds[segment.start], bounds[segment.stop])
+
+        def price(segment: Segment[str], previous: Segment[str] | None) -> float | None:
+            return self._allowed_price(in_blocks(segment), previous and in_blocks(previous))
+
+        priced_chains = best_chains(len(bounds) - 1, [[task] for task in self._tasks], price, keep=len(self._tasks))
         # Stage 0 is the entry, and each later segment is a hop to the helper that its `location` names.
         chains = (
-            tuple(Hop(segment.location, segment.start) for segment in priced_chain.segments if segment.stage)
+            tuple(Hop(segment.location, bounds[segment.start]) for segment in priced_chain.segments if segment.stage)
             for priced_chain in priced_chains
         )
         return next(
             (SegmentChain(self._entry.task, self._version, hops) for hops in chains if len(hops) <= MAX_HOPS), None
         )
+
+    def _searched_cuts(self) -> list[int]:
+        cuts = range(1, self._blocks)
+        step = ceil(len(cuts) / MAX_SEARCHED_CUTS) or 1
+        return [min(cuts[at : at + step], key=self._message_bytes.__getitem__) for at in range(0, len(cuts), step)]
+
+    def allows(self, chain: SegmentChain) -> bool:
+        """Whether the chain has only this model's tasks and blocks, and suits their memory and policies."""
+        if not self._tasks.keys() >= {*chain.tasks} or any(hop.first_block >= self._blocks for hop in chain.hops):
+            return False
+        return all(self._allowed_price(*pair) is not None for pair in self._segments(chain))
 
     def price(self, chain: SegmentChain) -> float:
         """Return the price of a chain of this model's tasks, in the unit of the job's objective."""
@@ -186,23 +198,21 @@ class ChainCostModel:
         """Return the segment's price, or None if the fixed cuts, or its node's policy or memory, rule it out."""
         task = self._tasks[segment.location]
         is_helper = segment.stage > 0
-        if not self._export.borders:  # the caller has left out the helpers that are too small for it
-            return self._price(segment, previous) if is_helper and task.may_see_inputs else None
         if self._fixed_boundaries:
             spans = list(pairwise(self._fixed_boundaries))
             allowed_spans = spans[1:] if is_helper else spans[:1]
             if (segment.start, segment.stop) not in allowed_spans:
                 return None
-        if is_helper:
-            if segment.start:
-                may_receive = task.may_see_activations
-            else:  # with `own_scale`, each node normalises inputs in its own way, so they cannot be passed on
-                may_receive = task.may_see_inputs and not self._export.signature.own_scale
-            if not may_receive:
-                return None
-        if not blocks_fit(self._export, range(segment.start, segment.stop), task.capacity_bytes):
+        if is_helper and not self._may_receive(task, segment.start):
+            return None
+        if self._memory_bytes(task.held_blocks, segment.start, segment.stop) > task.capacity_bytes:
             return None
         return self._price(segment, previous)
+
+    def _may_receive(self, task: ServingTask, block: int) -> bool:
+        if not block:
+            return task.may_see_inputs and not (self._export.borders and keeps_first_block(self._export))
+        return task.may_see_activations and (task.may_see_inputs or not self._carries_inputs[block])
 
     def _price(self, segment: Segment[str], previous: Segment[str] | None) -> float:
         cost, joules = self._cost(segment, previous)

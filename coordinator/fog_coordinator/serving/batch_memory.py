@@ -71,9 +71,13 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
-    if serving.is_cut:  # its memory follows from the blocks alone
-        return None
     current = job.node_memory(node.node)
+    if serving.is_cut:  # only an excess counts, because the node may get other blocks
+        excess_bytes = measured.peak_bytes - job.serving_bytes(node.node)
+        is_plausible = measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes)
+        if excess_bytes < MIN_CHANGE_BYTES / 3 or not is_plausible or (serving.rollout and not serving.rollout.settled):
+            return None
+        return replace(current, version=measured.version, extra_bytes=current.extra_bytes + excess_bytes)
     if job.can_swap() and len(serving.held_versions(node.node)) > 1:
         return None  # the node's part in the rollout was decided with the earlier figure
     export = serving.active.export

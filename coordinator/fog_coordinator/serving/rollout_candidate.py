@@ -9,6 +9,7 @@ nodes, or let it answer at early exits. This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -30,6 +31,8 @@ from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_learning.serving.inference.checks import labelling_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+
+_NO_ROOM_TO_COMPARE: Final = "the node that takes the requests compares both versions, one block at a time if it must"
 
 
 def validate_candidate(
@@ -61,25 +64,18 @@ def validate_candidate(
             "if they are ready for that, pass --breaking"
         )
     if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
-        # The tasks with a slot take the requests. With `fallback` they keep all blocks loaded, if those fit.
-        request_takers = [
-            assignment
-            for assignment in job.assignments
-            if assignment.slot >= 0 and is_available(node_table.get(assignment.node))
-        ]
-        has_fallback = split_state.plan.fallback
-        nodes_lacking_blocks = [
+        too_small = [
             assignment.node
-            for assignment in request_takers
-            if not (
-                has_fallback
-                and all(split_state.fits_all_blocks(assignment.task, compared.export) for compared in (active, served))
+            for assignment in job.assignments
+            if assignment.slot >= 0
+            and is_available(node_table.get(assignment.node))
+            and not all(
+                split_state.can_run_alone(assignment.task, each.version, each.export) for each in (active, served)
             )
         ]
-        if nodes_lacking_blocks:
+        if too_small:
             raise Refused(
-                "a canary compares both versions on one node, "
-                f"and {format_list(nodes_lacking_blocks)} would not have all their blocks; pass --canary 0%"
+                f"{_NO_ROOM_TO_COMPARE}, and {format_list(too_small)} would lack the memory; pass --canary 0%"
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
     problems = [(node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))]
@@ -108,10 +104,9 @@ def check_label_gate(serving: ServingJobState) -> None:
     """Raise Refused if the job's nodes cannot compare the accuracy of two versions on labelled requests."""
     if reason := labelling_problem(serving.active.export.signature):
         raise Refused(f"{serving.model}: {reason}")
-    if not serving.entries_hold_whole_model:
+    if not serving.entries_can_compare:
         raise Refused(
-            "the gate on labels needs the whole model on each node; "
-            f"serve {serving.model} without a cut and without exits"
+            f"{_NO_ROOM_TO_COMPARE}, and a node of {serving.model} lacks the memory; serve it on a larger one"
         )
 
 

@@ -27,7 +27,12 @@ from fog_coordinator.serving.rollout_candidate import validate_candidate
 from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.serving_reports import failed_on_helpers, failed_versions, serving_state
+from fog_coordinator.state.jobs.serving_reports import (
+    failed_on_helpers,
+    failed_versions,
+    fetched_on_chain,
+    serving_state,
+)
 from fog_coordinator.state.jobs.worker_reports import REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import merge_problems, truncate_text
@@ -103,7 +108,7 @@ class RolloutController:
         changed = []
         if job.serving is None or job.state != RUNNING or fleet_state.desired_state.may_have_newer_table(job):
             return
-        for node in filter(None, map(fleet_state.node_table.get, job.roster)):
+        for node in filter(None, (fleet_state.node_table.get(each.node) for each in job.assignments)):
             state = serving_state(job, node)
             memory = with_more_machines(job, node)
             if memory is None and state and state.memory:
@@ -299,6 +304,7 @@ def node_report(
         return NodeReport(available, silent=True, reports_alarms=node.profile.reports_alarms, swaps_in_place=swaps)
     # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
+    state = replace(state, stored_standby=fetched_on_chain(job, node) or state.stored_standby)
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
     return NodeReport(

@@ -8,7 +8,8 @@ is "free": bound to no particular node.
 Each entry has a few helpers, so that their speeds and links can be measured, and they are ready when the model is cut
 differently: first the best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to
 high. Unless the job's `placement` section sets constraints, a helper is of a higher tier than its entry, and is either
-in the same site (local network) or a fog or cloud node.
+in the same site (local network) or a fog or cloud node. An entry that is too small for the model may also use the nodes
+of its own tier and site.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from fog_coordinator.placement.eligible import (
     permission_refusal,
     refusals,
 )
+from fog_coordinator.planning.inference_cost import ServingTask
 from fog_coordinator.serving.sources import selected_nodes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -42,6 +44,7 @@ from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, NodeConstraints
+from fog_learning.serving.inference.split_settings import blocks_memory_bytes
 
 CROSS_SITE_TIERS: Final = TIERS[-2:]
 MAX_NAMED_REASONS: Final = 3
@@ -53,7 +56,8 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
 
     The worker's process and its sources need the rest. MAX_SAFE_INTEGER stands for no known limit.
     """
-    process_bytes = process_need(job.node_memory(node.node)).alone_bytes
+    memory = job.node_memory(node.node)
+    process_bytes = process_need(memory).alone_bytes + max(0, int(memory.extra_bytes))
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - process_bytes))
     if node.free_bytes is None:
@@ -95,6 +99,8 @@ class HelperPool:
                 tier = node.profile.tier
                 site = "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site
                 self._nodes.setdefault((tier, site), []).append(node)
+        export = job.serving.active.export if job.serving is not None else None
+        self._model_bytes = blocks_memory_bytes(export, range(export.block_count)) if export else 0
         split_state = job.serving.split_state if job.serving is not None else None
         self.entry_counts = Counter(
             helper
@@ -154,9 +160,7 @@ class HelperPool:
             return "is selected as an entry"
         tier = node.profile.tier
         same_site = node.profile.site == entry.profile.site
-        if self._has_constraints or (
-            TIERS.index(tier) > TIERS.index(entry.profile.tier) and (same_site or tier in CROSS_SITE_TIERS)
-        ):
+        if self._has_constraints or (tier in self._tiers(entry) and (same_site or tier in CROSS_SITE_TIERS)):
             return None
         return "is not of a higher tier than the entry, or is in another site"
 
@@ -184,10 +188,32 @@ class HelperPool:
         if self._has_constraints:
             requirement = describe_constraints(self._constraints)
         else:
-            requirement = f"of a higher tier than {entry.profile.tier}"
+            is_peer_enough = entry.profile.tier in self._tiers(entry)
+            requirement = (
+                f"in site {entry.profile.site}" if is_peer_enough else f"of a higher tier than {entry.profile.tier}"
+            )
         further = "further " if nodes else ""
         return f"no {further}node is known that is {requirement}, and is not an entry itself"
 
+    def serving_task(self, entry: Node, node: Node, task: str) -> ServingTask:
+        """Describe the entry or a possible helper, without what it has measured."""
+        split_state = self._job.serving.split_state if self._job.serving else None
+        capacity_bytes = split_state.capacities.get(task) if split_state else None
+        return ServingTask(
+            task,
+            NodeProfile(node.node, node.facts),
+            block_capacity_bytes(self._job, node) if capacity_bytes is None else capacity_bytes,
+            battery=node.gauges.get("battery_ratio", node.profile.battery),
+            may_see_inputs=node is entry or not self.policy_refusal(entry, node, inputs=True),
+            may_see_activations=node is entry or not self.policy_refusal(entry, node, inputs=False),
+        )
+
+    def _tiers(self, entry: Node) -> tuple[str, ...]:
+        if self._has_constraints:
+            return TIERS
+        is_too_small = block_capacity_bytes(self._job, entry) < self._model_bytes
+        return TIERS[TIERS.index(entry.profile.tier) + (not is_too_small) :]
+
     def _nodes_by_tier(self, entry: Node) -> list[list[Node]]:
-        tiers = TIERS if self._has_constraints else TIERS[TIERS.index(entry.profile.tier) + 1 :]
-        return [[*self._nodes.get((tier, entry.profile.site), ()), *self._nodes.get((tier, ""), ())] for tier in tiers]
+        site = entry.profile.site
+        return [[*self._nodes.get((tier, site), ()), *self._nodes.get((tier, ""), ())] for tier in self._tiers(entry)]

@@ -7,23 +7,31 @@ model version. The version's export is its ONNX form, whose `borders` has one it
 
 - The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best chain replaces
   it at once.
-- A broken chain (a node leaves, fails or may no longer see the data) is replaced at once.
+- A model that no node has ample room for gets the chain with the best pace instead, and keeps it until it breaks.
+- A broken chain (a node leaves, fails or may no longer see the data) is replaced at once. If the entry has no fallback,
+  a spare takes over the lost blocks, so that no other node has to fetch any.
 - A helper that has failed to load a version is not tried again for RETRY_S.
 - Any other change must be cheaper by the job's margin, for its hold time longer than it is not (hysteresis).
 - A replaced chain keeps its blocks loaded until the entry reports that no request is in flight on it.
+- Where the nodes lack room for two versions, they load only the one that should answer, and only fetch the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import permutations
 from typing import Final
+
+from msgspec.structs import replace
 
 from fog_common.ids import TIERS
 from fog_common.wire.serving.deployment import Export
-from fog_common.wire.serving.split import SegmentChain, SplitState
+from fog_common.wire.serving.split import MAX_HOPS, Hop, SegmentChain, SplitState
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
+from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
+from fog_coordinator.planning.paced_chain import has_paced_chain, paced_hops
 from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -32,15 +40,18 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion
-from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure, reserved_bytes
-from fog_learning.job.node_profile import NodeProfile
+from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure
 from fog_learning.job.sections import PlacementSection
-from fog_learning.serving.inference.split_settings import AUTO
+from fog_learning.serving.inference.split_settings import AUTO, blocks_memory_bytes, carries_inputs, joint_memory_bytes
 
 MAX_MEASUREMENT_WAIT_S: Final = 60.0
 """The longest that a first chain waits for measurements."""
+MAX_START_WAIT_S: Final = 20.0
+"""The longest that a first chain without a fallback waits for the workers of all its possible helpers."""
 RETRY_S: Final = 30.0
 """How long a helper's failure to load a version is remembered."""
+SILENCE_MARGIN_S: Final = 2.0
+"""A silent helper is given up this long before the earliest time at which its node could count as offline."""
 STARTING_REASON: Final = "its worker does not run yet"
 EMPTY_REPORT: Final = SplitState()
 
@@ -107,14 +118,14 @@ class CutChooser:
         cuts = self._cuts
         serving = self._serving
         old_state = self._published_state()
+        assigned_versions = serving.versions_of(self._node.node)
         shortlist = self._assign_shortlist()
         for task in (self._task, *cuts.helpers, *shortlist):
-            if task not in self._split_state.capacities:
+            if task not in self._split_state.capacities or not cuts.versions.keys() >= {*assigned_versions}:
                 self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
-        assigned_versions = serving.versions_of(self._node.node)
         served_versions = {served.version: served for served in serving.all_versions}
         for version in dict.fromkeys([*assigned_versions, *cuts.versions]):
-            choice = cuts.versions.setdefault(version, CutChoice(self._now))
+            choice = cuts.versions.setdefault(version, CutChoice(self._now, waits_for_room=bool(cuts.versions)))
             if version in assigned_versions:
                 self._choose_chain(choice, served_versions[version], shortlist)
             else:
@@ -129,6 +140,7 @@ class CutChooser:
             del choice.older_chains[:-MAX_OLDER_CHAINS]
             if version not in assigned_versions and not choice.older_chains:
                 del cuts.versions[version]
+        self._share_memory(assigned_versions)
         in_use = {hop.task for choice in cuts.versions.values() for chain in choice.chains for hop in chain.hops}
         self._pool.entry_counts.subtract(cuts.helpers)
         cuts.helpers = self._sort_by_tier({*shortlist, *in_use})
@@ -138,19 +150,40 @@ class CutChooser:
     def _published_state(self) -> object:
         """Return a comparable snapshot of what the nodes are sent about this entry."""
         versions = {
-            version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt)
+            version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt, choice.waits_for_room)
             for version, choice in self._cuts.versions.items()
         }
-        return len(self._split_state.capacities), list(self._cuts.helpers), versions
+        capacities = [self._split_state.capacities.get(task) for task in (self._task, *self._cuts.helpers)]
+        return capacities, list(self._cuts.helpers), versions
 
     def _assign_shortlist(self) -> list[str]:
         """Return the tasks of the best candidate helpers, and add those to the job that are not part of it yet."""
         pool = self._pool
-        nodes = self._pool.shortlist(self._node, self._cuts.helpers, self._split_state.plan.helpers)
+        nodes = pool.shortlist(self._node, self._cuts.helpers, self._helper_count())
         for node in nodes:
             if not self._job.assignment_index.on_node(node.node):
                 self._job.assignment_index.append(pool.new_assignment(node))
         return [pool.task_id_on(node) for node in nodes]
+
+    def _helper_count(self) -> int:
+        """Return how many helpers the job asks for or the model needs, with a spare if the entry has no fallback."""
+        plan, pool, export = self._split_state.plan, self._pool, self._serving.active.export
+        count = max(plan.helpers, len(plan.cuts))
+        entry = pool.serving_task(self._node, self._node, self._task)
+        if 2 * blocks_memory_bytes(export, range(export.block_count)) <= entry.capacity_bytes:
+            return count
+        if chains := [choice.chain for choice in self._cuts.versions.values() if choice.chain]:
+            count = max(count, *(len(chain.hops) for chain in chains))
+        if plan.cut == AUTO and not (chains and all(map(self._is_whole, chains))):
+            while count < MAX_HOPS and len(nodes := pool.shortlist(self._node, self._cuts.helpers, count)) == count:
+                helpers = [pool.serving_task(self._node, node, pool.task_id_on(node)) for node in nodes]
+                if has_paced_chain(export, plan, entry, helpers):
+                    break
+                count += 1
+        return count + 1
+
+    def _is_whole(self, chain: SegmentChain) -> bool:
+        return all(is_available(self._node_of(task)) for task in chain.tasks)
 
     def _choose_chain(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
         """Keep or replace the chain of one version, by the rules in the module's docstring."""
@@ -158,13 +191,30 @@ class CutChooser:
         entry_only = SegmentChain(self._task, served.version)
         tasks = self._sort_by_tier({*shortlist, *(current.tasks[1:] if current is not None else ())})
         problems = {task: reason for task in tasks if (reason := self._helper_problem(task, served))}
-        cost_model = self._cost_model(served, [task for task in tasks if task not in problems])
-        best = cost_model.best_chain()
+        usable = [self._serving_task(task, served) for task in (self._task, *tasks) if task not in problems]
+        cost_model = self._cost_model(served, usable)
+        is_tight = not any(self._split_state.fits_all_blocks(each.task, served.export) for each in usable)
+        is_auto = self._split_state.plan.cut == AUTO
+        best = (
+            None
+            if is_auto and is_tight and self._placement.objective not in ("bytes", "energy")
+            else cost_model.best_chain()
+        )
+        choice.is_paced = is_auto and best is None
         broken_reason = None
         if current is not None:
             broken_reason = self._policy_refusal(current) or self._first_problem(current, problems)
+        awaits_helper = STARTING_REASON in problems.values()
+        if (current is None or broken_reason) and not self._split_state.fits_all_blocks(self._task, served.export):
+            is_patient = awaits_helper and current is None and self._now < choice.first_chosen_at + MAX_START_WAIT_S
+            best = (
+                None
+                if is_patient and is_auto
+                else self._chain_without_fallback(choice, served, cost_model, usable, best)
+            )
         measured = (
             choice.measured
+            or choice.is_paced
             or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S
             or self._is_measured(served, shortlist)
         )
@@ -180,17 +230,17 @@ class CutChooser:
                 return
             self._change_chain(choice, served, best, broken_reason)
             choice.reason = "" if best is not None else printable(self._no_chain_reason(tasks, problems), 1000)
-            choice.awaits_helper = STARTING_REASON in problems.values()
+            choice.awaits_helper = awaits_helper
             failed = (
                 best is None
                 and not choice.awaits_helper
-                and any(self._load_failure(task, served.version) for task in problems)
+                and (not problems or any(self._load_failure(task, served.version) for task in problems))
             )
             # `attempt` rises with each rollout of a version, and with each retry of one.
             choice.failed_attempt = self._serving.attempt if failed else None
-            if best is None:
+            if best is None and not awaits_helper:
                 choice.first_chosen_at = self._now
-        elif best is not None and measured:
+        elif best is not None and measured and self._fit_together([current, best]):
             # A chain that was chosen before the measurements is replaced without hysteresis.
             margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
             current_price, best_price = cost_model.price(current), cost_model.price(best)
@@ -210,6 +260,65 @@ class CutChooser:
             )
             self.compute_s = self.compute_s or cost_model.compute_s(choice.chain)
 
+    def _chain_without_fallback(
+        self,
+        choice: CutChoice,
+        served: ServedVersion,
+        cost_model: ChainCostModel,
+        tasks: list[ServingTask],
+        best: SegmentChain | None,
+    ) -> SegmentChain | None:
+        """Prefer the cuts that the nodes hold already, for this entry or another, with spares for the lost helpers."""
+        entry, *helpers = tasks
+        usable = [helper.task for helper in helpers]
+        entries = [self._cuts, *(self._split_state.entries.values() if choice.is_paced else ())]
+        known = [choice.chain, *(each.chain for cuts in entries for each in cuts.versions.values())]
+        for hops in dict.fromkeys(chain.hops for chain in known if chain is not None and chain.hops):
+            lost = [hop.task for hop in hops if hop.task not in usable]
+            for spares in permutations([task for task in usable if all(task != hop.task for hop in hops)], len(lost)):
+                moves = dict(zip(lost, spares, strict=True))
+                moved = tuple(Hop(moves.get(hop.task, hop.task), hop.first_block) for hop in hops)
+                if cost_model.allows(chain := SegmentChain(self._task, served.version, moved)):
+                    return chain
+        if not choice.is_paced:
+            return best
+        chain = SegmentChain(
+            self._task, served.version, paced_hops(served.export, self._split_state.plan, entry, helpers)
+        )
+        return chain if cost_model.allows(chain) else None
+
+    def _share_memory(self, assigned_versions: tuple[int, ...]) -> None:
+        """If the entry's chains do not fit side by side, drop the older ones, and let all versions but one wait."""
+        choices = self._cuts.versions
+        if not self._fit_together([chain for choice in choices.values() for chain in choice.chains]):
+            for version, choice in list(choices.items()):
+                choice.older_chains = []
+                if version not in assigned_versions:
+                    del choices[version]
+        placed = [(choices[version], chain) for version in assigned_versions if (chain := choices[version].chain)]
+        for choice, chain in placed:
+            holders = (task for task in chain.tasks if chain.blocks_of(task, self._export(chain).block_count))
+            choice.is_fetched = all(chain.version in self._report(task).stored_versions for task in holders)
+        rollout = self._serving.rollout
+        compares = rollout is not None and rollout.versions_for(self._node.node).shadow
+        streams = compares and not self._split_state.fits_all_blocks(self._task, self._serving.active.export)
+        swaps = len(placed) > 1 and (streams or not self._fit_together([chain for _, chain in placed]))
+        # The version that should answer takes the memory as soon as its blocks have arrived.
+        loaded = int(placed[0][0].waits_for_room and not placed[0][0].is_fetched) if swaps else 0
+        for choice in choices.values():
+            choice.waits_for_room = swaps and choice is placed[1 - loaded][0]
+
+    def _fit_together(self, chains: list[SegmentChain]) -> bool:
+        def needed_bytes(task: str) -> int:
+            own = [(self._export(chain), chain) for chain in chains if task in chain.tasks]
+            return joint_memory_bytes((export, chain.blocks_of(task, export.block_count)) for export, chain in own)
+
+        tasks = {task for chain in chains for task in chain.tasks} if len(chains) > 1 else ()
+        return all(needed_bytes(task) <= self._split_state.capacities.get(task, 0) for task in tasks)
+
+    def _export(self, chain: SegmentChain) -> Export:
+        return self._serving.other_versions.get(chain.version, self._serving.active).export
+
     def _change_chain(
         self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, reason: str | None
     ) -> None:
@@ -227,13 +336,12 @@ class CutChooser:
         choice.predicted = None
         choice.hysteresis.better_plan = ""
 
-    def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
+    def _cost_model(self, served: ServedVersion, tasks: list[ServingTask]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
         # `byte_inputs` says that the inputs are integers from 0 to 255. Until that is reported, assume it of images,
         # which are the inputs with more than two axes that are not windows of a time series.
         if byte_inputs is None:
             byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
-        tasks = [self._serving_task(task, served.version) for task in (self._task, *helpers)]
         return ChainCostModel(
             served.version,
             served.export,
@@ -244,22 +352,19 @@ class CutChooser:
             byte_inputs=byte_inputs,
         )
 
-    def _serving_task(self, task: str, version: int) -> ServingTask:
-        node = self._node_of(task)
-        report = self._report(task)
-        is_entry = node is self._node
-        may_see_inputs = is_entry or not self._pool.policy_refusal(self._node, node, inputs=True)
-        may_see_activations = is_entry or not self._pool.policy_refusal(self._node, node, inputs=False)
-        return ServingTask(
-            task,
-            NodeProfile(node.node, node.facts),
-            self._split_state.capacities.get(task, 0),
-            report.block_s.get(version, {}),
-            report.links,
-            node.gauges.get("battery_ratio", node.profile.battery),
-            self._utilisation.get(task, 0.0),
-            may_see_inputs,
-            may_see_activations,
+    def _serving_task(self, task: str, served: ServedVersion) -> ServingTask:
+        report, split_state = self._report(task), self._split_state
+        is_shared = task != self._task and not split_state.fits_all_blocks(task, served.export)
+        others = (cuts.versions.get(served.version) for cuts in split_state.entries.values() if cuts is not self._cuts)
+        chains = (
+            [each.chain for each in others if each and each.chain and task in each.chain.tasks] if is_shared else []
+        )
+        return replace(
+            self._pool.serving_task(self._node, self._node_of(task), task),
+            block_s=report.block_s.get(served.version, {}),
+            links=report.links,
+            utilisation=self._utilisation.get(task, 0.0),
+            held_blocks=frozenset(at for chain in chains for at in chain.blocks_of(task, served.export.block_count)),
         )
 
     def _is_measured(self, served: ServedVersion, helpers: list[str]) -> bool:
@@ -292,10 +397,13 @@ class CutChooser:
         assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
-        if self._serving.offloads(served):
+        silent_s = self._now - node.last_heartbeat_at
+        if silent_s > self._node_table.min_offline_after_s - SILENCE_MARGIN_S and not node.slow_heartbeats:
+            return "has fallen silent"
+        if not served.export.borders:
             if reason := self._pool.policy_refusal(self._node, node, inputs=True):
                 return reason
-            needed_bytes, capacity = reserved_bytes(served.export, [0]), self._split_state.capacities.get(task, 0)
+            needed_bytes, capacity = blocks_memory_bytes(served.export, [0]), self._split_state.capacities.get(task, 0)
             if needed_bytes > capacity:
                 return f"{needed_bytes / 1e6:.0f} MB needed for the model, {capacity / 1e6:.0f} MB free"
         if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
@@ -338,8 +446,9 @@ class CutChooser:
     def _policy_refusal(self, chain: SegmentChain) -> str | None:
         """Return why a helper of the chain may not see the inputs or activations that it would get, or None."""
         refusals = {
-            hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), inputs=hop.first_block == 0)
+            hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), inputs=inputs)
             for hop in chain.hops
+            for inputs in [carries_inputs(self._export(chain), hop.first_block)]
         }
         return self._first_problem(chain, refusals)
 
@@ -363,8 +472,7 @@ class CutChooser:
             for task in (self._task, *tasks)
             if (capacity := self._split_state.capacities.get(task, 0)) < MAX_SAFE_INTEGER
         ]
-        # Blocks may fill only half of a capacity, to leave room for those of another cut or version.
-        reasons += merge_problems((node, f"{capacity / 2e6:.0f} MB for blocks") for node, capacity in capacities)
+        reasons += merge_problems((node, f"{capacity / 1e6:.0f} MB for blocks") for node, capacity in capacities)
         policy_refusals = (
             (node, self._pool.policy_refusal(self._node, node, inputs))
             for node in map(self._node_of, tasks)

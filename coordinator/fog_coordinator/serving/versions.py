@@ -82,8 +82,8 @@ def served_version(
         raise Refused(export.reason)
     if has_sources:
         export = with_input_features(export, version)
-    if split_state is not None and split_state.plan.offloads(export):
-        export = replace(export, blocks={}, borders={}, exits={}, exit_table=None)  # this tells the nodes
+    if split_state is None or split_state.plan.offloads(export):
+        export = replace(export, blocks={}, borders={}, exits={}, exit_table=None)  # the nodes load the whole file
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
         exits = () if split_state is None else _choose_exits(export, split_state.plan)

@@ -315,8 +315,8 @@ class CrossingTensor(Struct, frozen=True, array_like=True):
     spec: TensorSpec
     shape: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
     """Its shape in a trial with one row."""
-    kind: Literal["activation", "input", "other"] = "activation"
-    """An input has passed no layer, and counts as raw data. The others are masks and shapes. Only an activation may be
+    kind: Literal["activation", "input", "other", "output"] = "activation"
+    """An input has passed no layer, and counts as raw data. `other` is a mask or a shape. Only an activation may be
     rounded on its way.
     """
     values: Annotated[tuple[int, ...], Meta(max_length=32)] = ()

@@ -12,11 +12,11 @@ from typing import Annotated, Final
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, NonNegativeFloat, NonNegativeInt, Task, Text
 
-MAX_HOPS: Final = 3
+MAX_HOPS: Final = 8
 """The most segments that may follow the entry."""
 BlockNumber = Annotated[int, Meta(ge=0, le=MAX_ITEMS)]
 BlockNumbers = Annotated[tuple[BlockNumber, ...], Meta(max_length=MAX_ITEMS)]
@@ -62,11 +62,17 @@ class NodeSplit(Struct, frozen=True):
     chains: Annotated[tuple[SegmentChain, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """A segment gets all chains that pass through it. An entry gets its own, and uses the first that is ready."""
     blocks: BlockNumbers = ()
-    """The blocks that the node fetches and times. They include all that it computes."""
+    """The blocks that the node fetches. They include all that it computes."""
     stored_blocks: BlockNumbers = field(default=(), name="present")
     """The blocks whose files the node has downloaded. The node's agent (its daemon) sets this."""
     reason: Text = field(default="", name="why")
     """Why the entry has no chain that splits the model where the job asks for it."""
+    is_tight: bool | UnsetType = UNSET
+    """The node lacks room for the model twice, so it holds no block that these chains do not need."""
+    streams: bool | UnsetType = UNSET
+    """The chain without hops loads each block only while it runs. That lets a small canary compare two versions."""
+    skips_probes: bool | UnsetType = UNSET
+    """No measurement would change the entry's chain."""
 
 
 class LinkMeasurement(Struct, frozen=True, array_like=True):
@@ -100,3 +106,5 @@ class SplitState(Struct, frozen=True, omit_defaults=True):
     """How many of those rows have ended at an early exit, a classifier after a block that was already confident."""
     error: Text = field(default="", name="trouble")
     """Why the entry does not use its first chain."""
+    stored_versions: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The versions of which the node has fetched all blocks that it was given."""

@@ -345,7 +345,7 @@ class Job(Struct, dict=True):
     ) -> MemoryNeed:
         """Return the memory that serving needs on a node. No part is shared if the job needs a process of its own.
 
-        If the model is cut, only the blocks on `node` count, with room for a second version. `memory` overrides what is
+        If the model is cut, only the blocks on `node` count. `memory` overrides what is
         recorded for the node, and `candidate` is a version that is about to be rolled out.
         """
         declared_bytes = int(self.spec["resources"]["memory_mb"] or 0) * 1_000_000
@@ -357,7 +357,7 @@ class Job(Struct, dict=True):
         if not serving.is_cut:
             model = serving.model_need(versions, memory, self.max_batch)
         elif assignments := self.assignment_index.on_node(node):
-            model = MemoryNeed(serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0))
+            model = MemoryNeed(serving.split_bytes(node, assignments[0].task) + max(0, int(memory.extra_bytes)))
         alone_bytes = declared_bytes or max(0, process.alone_bytes + model.alone_bytes)
         if not serving.may_share_process(versions, memory):
             return MemoryNeed(alone_bytes)

@@ -13,6 +13,7 @@ from fog_common.wire.api.models import files_of
 from fog_common.wire.serving.deployment import ServingState
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.serving.splits import CutChoice
 
 MAX_FETCH_FAILURES: Final = 2
 """After this many failed downloads, a node counts as unable to get a version."""
@@ -53,14 +54,20 @@ def failed_on_helpers(job: Job, node: Node, state: ServingState) -> dict[int, st
 
     `state` is that entry's last report. Only failures in the current attempt to roll out a version count.
     """
-    if (serving := job.serving) is None or serving.split_state is None:  # the model is not split
-        return {}
-    entry_task = job.assignment_index.on_node(node.node)[0].task
-    entry_split = serving.split_state.entries.get(entry_task)
-    # For each version, the coordinator chooses a chain of helpers for the entry, or records why there is none.
-    chain_choices = {} if entry_split is None else entry_split.versions
     return {
         version: choice.reason
-        for version, choice in chain_choices.items()
-        if choice.failed_attempt == serving.attempt and version not in state.loaded_versions
+        for version, choice in _chain_choices(job, node).items()
+        if job.serving and choice.failed_attempt == job.serving.attempt and version not in state.loaded_versions
     }
+
+
+def fetched_on_chain(job: Job, node: Node) -> int:
+    """Return the version that an entry's chain has fetched and has no room to load yet, or 0."""
+    choices = _chain_choices(job, node).items()
+    return max((version for version, choice in choices if choice.waits_for_room and choice.is_fetched), default=0)
+
+
+def _chain_choices(job: Job, node: Node) -> dict[int, CutChoice]:
+    entries = job.serving.split_state.entries if job.serving and job.serving.split_state else {}
+    cuts = entries.get(job.assignment_index.on_node(node.node)[0].task) if entries else None
+    return {} if cuts is None else cuts.versions

@@ -21,7 +21,8 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativ
 from fog_coordinator.state.serving.machines import MachinePlacement
 from fog_coordinator.state.serving.memory import NodeMemory, need_of_all, need_of_any, two_sessions_bytes
 from fog_coordinator.state.serving.rollout import Rollout
-from fog_coordinator.state.serving.splits import SplitState, reserved_bytes
+from fog_coordinator.state.serving.splits import SplitState
+from fog_learning.serving.inference.split_settings import joint_memory_bytes, streaming_bytes
 
 
 class ServedVersion(Struct, frozen=True):
@@ -91,31 +92,25 @@ class ServingJobState(Struct):
         """A number that rises with each rollout and each retry of one, or 0 before the first."""
         return 0 if self.rollout is None else self.rollout.attempt
 
-    def split_bytes(self, task: str, is_entry: bool) -> int:
-        """Return the memory to reserve for a task's blocks of the largest version, in a job whose model is split."""
+    def split_bytes(self, node: str, task: str) -> int:
+        """Return the memory to reserve for a task's blocks, in a job whose model is split."""
         assert self.split_state is not None
-        split_of = self.split_state.entry_split if is_entry else self.split_state.segment_split
-        return max(
-            reserved_bytes(served.export, split_of(task, served.version, served.export).blocks)
-            for served in self.all_versions
-        )
+        blocks = [
+            (each.export, self.split_state.loaded_blocks(task, each.version, each.export)) for each in self.all_versions
+        ]
+        compares = self.rollout is not None and self.rollout.versions_for(node).shadow
+        return joint_memory_bytes(blocks) + compares * max(streaming_bytes(export) for export, _ in blocks)
 
     @property
     def is_cut(self) -> bool:
         return self.split_state is not None and self.split_state.plan.is_cut
 
-    def offloads(self, served: ServedVersion) -> bool:
-        """Whether helpers run this version from its whole file (ADR 106)."""
-        return self.is_cut and not served.export.borders
-
     @property
-    def entries_hold_whole_model(self) -> bool:
-        """Whether each entry loads the active version from its whole file, if only as its fallback."""
-        if (split_state := self.split_state) is None:
-            return True
-        has_fallback = self.offloads(self.active) and split_state.plan.fallback
-        return has_fallback and all(
-            split_state.fits_all_blocks(task, self.active.export) for task in split_state.entries
+    def entries_can_compare(self) -> bool:
+        """Whether each entry can run all of the active version by itself, as the gates of a rollout need."""
+        split_state, active = self.split_state, self.active
+        return split_state is None or all(
+            split_state.can_run_alone(task, active.version, active.export) for task in split_state.entries
         )
 
     def may_share_process(self, versions: Sequence[ServedVersion], memory: NodeMemory) -> bool:

@@ -8,29 +8,27 @@ blocks. It passes the activations along a *chain* of *helpers*, also called *seg
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cached_property
 from itertools import combinations
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, field
 
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, Task, Text
 from fog_coordinator.planning.hysteresis import Hysteresis
-from fog_coordinator.state.serving.memory import need_of_all
-from fog_learning.serving.inference.split_settings import AUTO, CutKeys, blocks_memory_bytes, offloaded_batch
+from fog_learning.serving.inference.split_settings import (
+    AUTO,
+    CutKeys,
+    blocks_memory_bytes,
+    keeps_first_block,
+    streaming_bytes,
+)
 
 MAX_OLDER_CHAINS: Final = 4
 """The most replaced chains of one version that are kept, whatever the entry reports."""
-
-
-def reserved_bytes(export: Export, blocks: Sequence[int]) -> int:
-    """Return the memory for these blocks, with room for those of another cut or version."""
-    if export.borders or not blocks:
-        return 2 * blocks_memory_bytes(export, blocks)
-    return need_of_all([export, export], offloaded_batch(export)).alone_bytes
 
 
 class CutChoice(Struct):
@@ -53,6 +51,11 @@ class CutChoice(Struct):
     """Since when a better chain has been known. It is chosen only after it has stayed better for a while."""
     predicted: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat] | None = None
     """The predicted seconds, joules and bytes for one input row."""
+    is_paced: bool = False
+    """Whether memory has decided the chain, which then stays until it breaks."""
+    waits_for_room: bool = False
+    """Whether its nodes only fetch their blocks, because another version takes the memory."""
+    is_fetched: bool = False
 
     @property
     def chains(self) -> list[SegmentChain]:
@@ -86,17 +89,20 @@ class HelperIndex:
         self.partners: dict[str, set[str]] = {}
         """For each task, the tasks that it may send to or receive from."""
         self.downstream: dict[str, set[str]] = {}
-        """For each helper, the helpers to which it may send activations."""
+        """For each helper, the helpers to which it measures its link."""
         self.chains: dict[str, dict[int, list[SegmentChain]]] = {}
         """For each helper and each version of its entries, the chains that pass through it."""
+        self.waiting: set[SegmentChain] = set()
+        """The chains that wait for room."""
         self.splits: dict[tuple[str, int], NodeSplit] = {}
         """The cached results of `SplitState.segment_split`, by (helper, version)."""
         for entry, cuts in entries.items():
             for sender, receiver in combinations((entry, *cuts.helpers), 2):
                 self.partners.setdefault(sender, set()).add(receiver)
                 self.partners.setdefault(receiver, set()).add(sender)
-                if sender != entry:
+                if sender != entry and not any(choice.is_paced for choice in cuts.versions.values()):
                     self.downstream.setdefault(sender, set()).add(receiver)
+            self.waiting.update(each.chain for each in cuts.versions.values() if each.chain and each.waits_for_room)
             for helper in cuts.helpers:
                 for version, choice in cuts.versions.items():
                     self.chains.setdefault(helper, {}).setdefault(version, []).extend(
@@ -116,7 +122,7 @@ class SplitState(Struct, dict=True):
     capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
         default={}, name="rooms"
     )
-    """The bytes of memory that each task's node had for blocks when the task was placed."""
+    """The bytes of memory that each task's node had for blocks when the last chain was first chosen."""
 
     @cached_property
     def index(self) -> HelperIndex:
@@ -143,31 +149,58 @@ class SplitState(Struct, dict=True):
         self.invalidate_index()
 
     def fits_all_blocks(self, task: str, export: Export) -> bool:
-        """Whether the task's node has enough memory for all blocks. It is not checked if the job asks for no cut."""
-        return not self.plan.is_cut or reserved_bytes(export, range(export.block_count)) <= self.capacities.get(task, 0)
+        """Whether the task's node has room for two versions of the model. It is not checked if the job asks for no cut."""
+        needed_bytes = 2 * blocks_memory_bytes(export, range(export.block_count))
+        return not self.plan.is_cut or needed_bytes <= self.capacities.get(task, 0)
 
-    def entry_split(self, task: str, version: int, export: Export) -> NodeSplit:
-        """Return an entry's chains and blocks. With `fallback`, the last chain runs all blocks on the entry itself."""
-        choice = self.entries[task].versions.get(version) if task in self.entries else None
-        chains = list(choice.chains) if choice is not None else []
-        if (self.plan.fallback or not self.plan.is_cut) and self.fits_all_blocks(task, export):
-            chains.append(SegmentChain(task, version))  # a chain without helpers
-        blocks = tuple(self._blocks(task, export, chains, 0))
-        return NodeSplit(tuple(dict.fromkeys(chains)), blocks, reason=choice.reason if choice is not None else "")
+    def can_run_alone(self, task: str, version: int, export: Export) -> bool:
+        """Whether an entry can run all blocks for a comparison, if only by loading one after the other."""
+        held_bytes = blocks_memory_bytes(export, self.loaded_blocks(task, version, export))
+        streams = bool(export.borders) and held_bytes + streaming_bytes(export) <= self.capacities.get(task, 0)
+        return streams or self.fits_all_blocks(task, export)
+
+    def entry_split(self, task: str, version: int, export: Export, compares: bool = False) -> NodeSplit:
+        """Return an entry's chains and blocks.
+
+        With `fallback`, or while it `compares` two versions, the last chain runs all blocks on the entry itself.
+        """
+        choice = (self.entries[task].versions.get(version) if task in self.entries else None) or CutChoice(0)
+        chains, alone = [] if choice.waits_for_room else list(choice.chains), SegmentChain(task, version)
+        has_room = self.fits_all_blocks(task, export)
+        streams = compares and not has_room and bool(export.borders) and alone not in chains
+        if streams or (has_room and (compares or self.plan.fallback or not self.plan.is_cut)):
+            chains.append(alone)
+        return NodeSplit(
+            tuple(dict.fromkeys(chains)),
+            tuple(self._blocks(task, export, [*choice.chains, *chains], 0)),
+            reason=choice.reason,
+            is_tight=not has_room or UNSET,
+            streams=streams or UNSET,
+            skips_probes=choice.is_paced or UNSET,
+        )
 
     def segment_split(self, task: str, version: int, export: Export) -> NodeSplit:
-        """Return the chains that pass through a helper, and the blocks that it loads."""
+        """Return the chains that pass through a helper, and the blocks that it fetches."""
         index = self.index
         if (task, version) not in index.splits:
             chains = index.chains.get(task, {}).get(version)
-            # If each node normalises its own inputs, only the entry can run the first block.
-            first_block = 1 if export.signature.own_scale else 0
-            blocks = () if chains is None else self._blocks(task, export, chains, first_block)
-            index.splits[task, version] = NodeSplit(tuple(chains or ()), tuple(blocks))
+            first_block = int(bool(export.borders) and keeps_first_block(export))
+            index.splits[task, version] = NodeSplit(
+                tuple(chain for chain in chains or () if chain not in index.waiting),
+                () if chains is None else tuple(self._blocks(task, export, chains, first_block)),
+                is_tight=not self.fits_all_blocks(task, export) or UNSET,
+            )
         return index.splits[task, version]
 
+    def loaded_blocks(self, task: str, version: int, export: Export) -> set[int]:
+        """Return the blocks that a task holds in memory, or times if it has room for them all."""
+        split = (self.entry_split if task in self.entries else self.segment_split)(task, version, export)
+        if not split.is_tight:
+            return set(split.blocks)
+        return {block for chain in split.chains for block in chain.blocks_of(task, export.block_count)}
+
     def _blocks(self, task: str, export: Export, chains: list[SegmentChain], first_block: int) -> Iterator[int]:
-        """Return the blocks that a task loads, beginning with those of its chains in order.
+        """Return the blocks that a task fetches, beginning with those of its chains in order.
 
         With `cut: auto`, all other blocks from `first_block` on follow if they fit. The task only times those.
         """

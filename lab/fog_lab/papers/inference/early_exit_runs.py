@@ -26,9 +26,9 @@ from fog_learning.serving.exits.choice import choose_exits
 from fog_learning.serving.exits.table import exit_indices
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.inference.packing import pack_tensor, unpack_tensor
 from fog_learning.serving.inference.scores import confidence
-from fog_learning.serving.inference.segments import pack_rows, unpack_rows
-from fog_learning.serving.inference.split_settings import Coding, row_bytes
+from fog_learning.serving.inference.split_settings import Coding, packed_bytes
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.runs.progress import report_progress
@@ -153,7 +153,7 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
             tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else cut_tensors
             for exit_option, tiers in EXIT_OPTIONS.items():
                 threshold = exits[exit_option][0].threshold if tiers else 1.0  # all exits have the same one
-                link_bytes = [row_bytes(tensor, coding) for tensor in tensors]
+                link_bytes = [packed_bytes(tensor.datatype, tensor.concrete_shape(1, 1), coding) for tensor in tensors]
                 metrics[exit_option][payload] = serving_metrics(scores, dataset.test_y, tiers, threshold, link_bytes)
         return ExitRun(metrics, exits, files.export.exit_table.rows, len(dataset.test_y))
 
@@ -191,7 +191,7 @@ def as_received(values: Array, payload: PayloadKind) -> Array:
     If the payload is the image, that tier computes the activations itself, so they are exact.
     """
     activations = payload.removeprefix("activations ") if payload.startswith("activations") else "float32"
-    return unpack_rows(pack_rows(values, activations), TensorSpec("border", "FP32", values.shape), activations)
+    return unpack_tensor(pack_tensor(values, activations), TensorSpec("border", "FP32", values.shape), activations)
 
 
 def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: PayloadKind) -> list[Array]:

@@ -151,7 +151,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
         return self.steps * self.cycles
 
 
-class ChainCosts(Protocol):
+class StageCosts(Protocol):
     """The costs of a step for any cuts of a model. Part 0 runs on the nodes with data, 1 is the root, and 2 a stage."""
 
     cuts: list[int]
@@ -160,8 +160,6 @@ class ChainCosts(Protocol):
     """Those at which part 1 can begin."""
     end: int
     """The block after the last part."""
-    thin_link_settings: dict[str, Any]
-    """The keys of the `method` section that would send fewer bytes, if the job allows any."""
 
     def flops(self, first: int, end: int) -> float: ...
 
@@ -169,6 +167,11 @@ class ChainCosts(Protocol):
         """Return the bytes in each direction."""
 
     def memory_bytes(self, part: int, parts_behind: int, first: int, end: int) -> int: ...
+
+
+class ChainCosts(StageCosts, Protocol):
+    thin_link_settings: dict[str, Any]
+    """The keys of the `method` section that would send fewer bytes, if the job allows any."""
 
     def requirements(self, cut: int | tuple[int, ...]) -> Requirements: ...
 

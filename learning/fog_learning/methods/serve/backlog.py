@@ -58,6 +58,8 @@ class AdmittedRequest(Struct, gc=False):
     """Whether it has already been refused, for example because its deadline passed while its batch was running."""
     has_undecoded_media: bool = field(default=False, name="media")
     """Whether its inputs are still files or texts that have to be decoded."""
+    runs_alone: bool = False
+    """Whether it was in a batch that has failed on a chain."""
     compressed_frame: InferTensors = ()
     """What a helper is sent in place of the inputs, once that has been made."""
 
@@ -107,7 +109,7 @@ class RequestQueue(Struct):
         first = self.waiting[start]
         indices = [start]
         rows = first.rows
-        if not first.running_version.supports_batching:
+        if first.runs_alone or not first.running_version.supports_batching:
             return indices, True
         for index in range(start + 1, len(self.waiting)):
             other = self.waiting[index]

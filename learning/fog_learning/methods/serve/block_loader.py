@@ -11,7 +11,7 @@ cost, and does not change what it computes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct, field
@@ -22,7 +22,7 @@ from fog_common.wire.serving.split import SegmentChain
 from fog_learning.core.op import WEIGHT_PASS_FLOPS
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import gives_same_inference_sessions
-from fog_learning.serving.inference.split_settings import block_flops, offloaded_batch
+from fog_learning.serving.inference.split_settings import block_flops, run_rows
 
 TIMING_SAMPLES: Final = 3
 """How many ops time a block. The shortest one counts.
@@ -77,6 +77,10 @@ class BlockTimes(Struct):
         return min(self.recent_slowdowns, default=1.0)
 
 
+def _streams(release: Release) -> bool:
+    return bool(release.split and release.split.streams)
+
+
 class BlockLoader(Struct):
     """Tracks the spans that a node's serving task needs and has loaded, and issues the ops that load and time them.
 
@@ -109,6 +113,11 @@ class BlockLoader(Struct):
             for version, release in releases.items()
             if version in self.releases and gives_same_inference_sessions(release, self.releases[version])
         }
+        for version in unchanged_versions:
+            if _streams(releases[version]) != _streams(self.releases[version]):
+                whole = BlockSpan(version, 0, releases[version].export.block_count)
+                self.loaded.pop(whole, None)
+                self.op_is_outdated |= self.busy_span == whole
         self.releases = dict(releases)
         self.desired_spans = list(dict.fromkeys(desired_spans))
         self.times = {
@@ -134,9 +143,12 @@ class BlockLoader(Struct):
             times.stale = True
         return self.next_op(plan)
 
-    def next_op(self, plan: Plan) -> list[RunOpWithArgument]:
-        """Return the next op, if one is due and none is running. Desired spans are loaded before any block is timed."""
-        if self.busy_span is not None:
+    def next_op(self, plan: Plan, sessions_in_use: Iterable[Ref] = ()) -> list[RunOpWithArgument]:
+        """Return the next op, if one is due and none is running. Desired spans are loaded before any block is timed.
+
+        Nothing is loaded while a dropped session is still in use, because the node may lack room for both.
+        """
+        if self.busy_span is not None or self.lacks_any(sessions_in_use):
             return []
         loadable_spans = (
             span
@@ -163,11 +175,17 @@ class BlockLoader(Struct):
             ]
         # WEIGHT_PASS_FLOPS is the cost of moving one weight through memory. Loading is charged that for each byte.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
-        params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
-        if not release.export.borders:
-            max_batch = min(plan.max_batch, offloaded_batch(release.export))
-            params = {**params, "max_batch": max_batch, "run_bytes": plan.run_mb << 20}
+        params: OpParams = {
+            "first": span.first,
+            "end": span.end,
+            "max_batch": min(plan.max_batch, run_rows(release.export)),
+            "run_bytes": plan.run_mb << 20,
+            "flops": flops,
+        }
         return [RunOpWithArgument("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
+
+    def lacks_any(self, sessions: Iterable[Ref]) -> bool:
+        return not {loaded.session for loaded in self.loaded.values()}.issuperset(sessions)
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
         """Record the op's result, and return whether the task should report its state to the coordinator at once.
@@ -212,6 +230,11 @@ class BlockLoader(Struct):
         """The version whose blocks are being loaded, or 0 if there is none."""
         return self.busy_span.version if self.busy_span is not None and self.busy_span not in self.loaded else 0
 
+    @property
+    def stored_versions(self) -> tuple[int, ...]:
+        splits = {version: release.split for version, release in self.releases.items() if release.split}
+        return tuple(version for version, each in splits.items() if 0 < len(each.blocks) == len(each.stored_blocks))
+
     def failures(self) -> dict[int, str]:
         return {span.version: reason for span, reason in self.failed.items()}
 
@@ -226,6 +249,14 @@ class BlockLoader(Struct):
         split = self.releases[version].split
         return () if split is None else split.stored_blocks
 
+    def _blocks_to_time(self, version: int) -> Sequence[int]:
+        """A node that is short of memory times only the blocks that it holds anyway."""
+        split = self.releases[version].split
+        if split is None or not split.is_tight:
+            return self._stored_blocks(version)
+        spans = [span for span in self.desired_spans if span.version == version and span in self.loaded]
+        return () if split.streams else sorted({block for span in spans for block in range(span.first, span.end)})
+
     def _has_files(self, span: BlockSpan) -> bool:
         return set(range(span.first, span.end)).issubset(self._stored_blocks(span.version))
 
@@ -238,7 +269,7 @@ class BlockLoader(Struct):
         for version, times in self.times.items():
             spans = [
                 BlockSpan(version, block, block + 1)
-                for block in self._stored_blocks(version)
+                for block in self._blocks_to_time(version)
                 if block not in times.seconds
             ]
             if times.stale:
@@ -253,7 +284,7 @@ class BlockLoader(Struct):
         seconds = self.times[version].seconds
         files_of = self.releases[version].files_of
         blocks = sorted(
-            (block for block in self._stored_blocks(version) if block in seconds),
+            (block for block in self._blocks_to_time(version) if block in seconds),
             key=lambda block_index: -seconds[block_index] / (1 + files_of([block_index])[0].size_bytes),
         )
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]

@@ -14,12 +14,10 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import SegmentChain
-from fog_learning.methods.serve.block_loader import BlockLoader, BlockSpan, LoadedSpan
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.methods.serve.block_loader import BlockLoader, BlockSpan
 from fog_learning.serving.inference.split_messages import LinkPong
-from fog_learning.serving.inference.split_settings import offloaded_batch, row_bytes, tensor_before
+from fog_learning.serving.inference.split_settings import run_rows
 
 MIN_TIMEOUT_S: Final = 1.0
 INITIAL_LATENCY_S: Final = 0.5
@@ -30,8 +28,6 @@ TIMEOUT_FACTOR: Final = 4
 URGENT_TIMEOUT_FACTOR: Final = 1.5
 MIN_URGENT_TIMEOUT_S: Final = 0.1
 """The lower limits of the timeout when a deadline is near: as a multiple of that latency, and in seconds."""
-ROW_EXTRA_BYTES: Final = 9
-"""The bytes that may accompany a row's values: its status, and its range if it is quantised to int8."""
 LOW_LATENCY_S: Final = 0.01
 """A chain counts as low-latency if a batch can return this fast. Per-message overhead then outweighs transit."""
 INITIAL_BACKOFF_S: Final = 0.25
@@ -44,23 +40,9 @@ class ChainRoute(Struct, frozen=True, gc=False):
     chain: SegmentChain
     session: Ref
     flops: float
-    score_bytes: int
-    """The size of the model's output for one row. `flops` is also per row."""
+    """The FLOPs of the entry's blocks for one row."""
     max_rows: int
-    """How many rows fit into every message along the chain, including the result. For a model without cut points,
-    how many go into one run.
-    """
-
-
-def _route(chain: SegmentChain, export: Export, loaded: LoadedSpan) -> ChainRoute:
-    if not export.borders:
-        return ChainRoute(chain, loaded.session, loaded.flops, 0, offloaded_batch(export))
-    score_bytes = row_bytes(export.signature.outputs[0])
-    sent_row_bytes = max(
-        (row_bytes(tensor_before(export, hop.first_block)) + ROW_EXTRA_BYTES for hop in chain.hops), default=0
-    )
-    max_rows = MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes)
-    return ChainRoute(chain, loaded.session, loaded.flops, score_bytes, max_rows)
+    """How many rows go into one run."""
 
 
 class ChainHealth(Struct):
@@ -170,7 +152,7 @@ class RouteTable(Struct):
                 if (loaded := blocks.loaded.get(entry_blocks)) is None:
                     reason = blocks.failed.get(entry_blocks, "its own blocks are not loaded yet")
                 else:
-                    route = _route(chain, release.export, loaded)
+                    route = ChainRoute(chain, loaded.session, loaded.flops, run_rows(release.export))
                     if not chain.hops:
                         self.local_only[version] = route
                     reason = health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)

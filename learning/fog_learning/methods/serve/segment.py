@@ -14,6 +14,7 @@ from __future__ import annotations
 from math import prod
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Command,
@@ -31,7 +32,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions
-from fog_common.wire.serving.deployment import Deployment, ServingState, Signature
+from fog_common.wire.serving.deployment import MAX_EXITS, Deployment, ServingState, Signature
 from fog_common.wire.serving.split import SplitState
 from fog_learning.core.costs.cut_codecs import cut_codec_name
 from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, BlockSpan, LoadedSpan
@@ -45,7 +46,6 @@ from fog_learning.serving.inference.messages import (
     WarnedOutputs,
     tensor_bytes,
 )
-from fog_learning.serving.inference.op_table import AdvanceResult
 from fog_learning.serving.inference.split_messages import (
     MAX_BATCHES_IN_FLIGHT,
     BatchDeclined,
@@ -56,7 +56,7 @@ from fog_learning.serving.inference.split_messages import (
     LinkPing,
     LinkPong,
 )
-from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
+from fog_learning.serving.inference.split_settings import crossing_before, run_rows
 
 
 class ChainPosition(Struct, frozen=True, gc=False):
@@ -68,36 +68,19 @@ class ChainPosition(Struct, frozen=True, gc=False):
     span: BlockSpan = field(name="part")
 
 
-class QueuedRows(Struct, frozen=True, gc=False):
-    """A message of rows that has been accepted, with the inference session of the blocks that will compute it."""
-
-    position: ChainPosition = field(name="leg")
-    loaded: LoadedSpan
-    forwarded: ForwardedRows = field(name="onward")
-    score_bytes: int
-    """The size of the model's output for one row."""
-
-    @property
-    def size_bytes(self) -> int:
-        return len(self.forwarded.rows.data) + len(self.forwarded.outcomes.scores)
-
-
-class QueuedRequest(Struct, frozen=True, gc=False):
-    """Like QueuedRows, for a request that runs through the whole model by itself."""
+class QueuedRun(Struct, frozen=True, gc=False):
+    """A message that has been accepted, with the inference session of the blocks that will compute it."""
 
     position: ChainPosition
     loaded: LoadedSpan
-    forwarded: ForwardedRequest
+    forwarded: ForwardedRows | ForwardedRequest
     flops: float
     """0 if they are unknown, so that the op never runs on the thread that handles messages."""
-
-    @property
-    def size_bytes(self) -> int:
-        return tensor_bytes(self.forwarded.inputs)
+    size_bytes: int
 
 
 class HelperTask(Machine, kw_only=True):
-    """Runs forwarded rows through its blocks, one batch at a time, and passes them on.
+    """Runs forwarded rows through its blocks, one run at a time, and passes them on.
 
     It accepts rows only from the task before it in a chain. It sends them only to the next task, or sends their scores
     to the chain's entry once all are finished. Rows that it cannot compute are declined, so that the entry can use
@@ -122,18 +105,14 @@ class HelperTask(Machine, kw_only=True):
     """For each entry, the keys of its chains that can be computed here now."""
     pong_serial: int = field(default=0, name="serial")
     """Numbers the LinkPongs, so that their receiver can tell which is the newest."""
-    queue: list[QueuedRows] = field(default_factory=list)
-    batch: list[QueuedRows] = field(default_factory=list)
-    requests: list[QueuedRequest] = field(default_factory=list)
-    running_request: QueuedRequest | None = None
+    queue: list[QueuedRun] = field(default_factory=list)
+    running: QueuedRun | None = None
     batch_count: int = field(default=0, name="batches")
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = self._handle_event(event, now)
-        if (self.queue or self.requests) and not (self.batch or self.running_request):
-            self.batch_count += 1
-            is_turn_of_requests = self.requests and (not self.queue or self.batch_count % 2)
-            commands.append(self._begin_request() if is_turn_of_requests else self._begin_batch())
+        if self.queue and not self.running:
+            commands.append(self._begin_run())
         # The prober has one estimator for each link that it measures.
         if self.prober.estimators and self.blocks.is_idle:
             task = self.prober.due_target(now)
@@ -145,7 +124,7 @@ class HelperTask(Machine, kw_only=True):
         """Return the state that is reported to the coordinator."""
         blocks = self.blocks
         loaded = tuple(sorted({span.version for span in blocks.desired_spans if span in blocks.loaded}))
-        split = SplitState(blocks.block_seconds(), self.prober.measurements())
+        split = SplitState(blocks.block_seconds(), self.prober.measurements(), stored_versions=blocks.stored_versions)
         return ServingState(
             loaded_versions=loaded,
             failed_versions=blocks.failures(),
@@ -158,22 +137,14 @@ class HelperTask(Machine, kw_only=True):
         match event:
             case Delivered(sender, ForwardedRows() | ForwardedRequest() as forwarded):
                 return self._admit(sender, forwarded)
-            case OpCompleted(("answer",)) | OpFailed(("answer",)):
-                return [self._on_answered(event)]
-            case OpCompleted(("advance",)):
-                batch, self.batch = self.batch, []
-                return [
-                    self._forward_result(queued, result) for queued, result in zip(batch, event.result, strict=True)
-                ]
-            case OpFailed(("advance",)):
-                batch, self.batch = self.batch, []
-                return [
-                    _decline(queued.position.entry, queued.forwarded, "has failed to compute its blocks")
-                    for queued in batch
-                ]
+            case OpCompleted(("run",)) | OpFailed(("run",)):
+                assert self.running is not None
+                queued, self.running = self.running, None
+                was_dropped = self.blocks.lacks_any([queued.loaded.session])
+                return [self._pass_on(queued, event), *(self._on_chains_changed() if was_dropped else ())]
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
                 should_report = self.blocks.on_op_ended(event)
-                return self._on_chains_changed() if should_report else [*self.blocks.next_op(self.plan)]
+                return self._on_chains_changed() if should_report else [*self._next_load()]
             case Delivered(sender, LinkPing(ping_number)):
                 pong = self._pong(sender, ping_number)
                 if not ping_number:  # the sender only asks which chains are ready, and measures nothing
@@ -192,7 +163,6 @@ class HelperTask(Machine, kw_only=True):
             case Left(peer):
                 self.live_tasks.discard(peer.task)
                 self.queue = [queued for queued in self.queue if queued.position.entry != peer.task]
-                self.requests = [queued for queued in self.requests if queued.position.entry != peer.task]
                 is_helper = peer.slot < 0
                 return self._on_chains_changed() if is_helper else []
             case RequestReceived(request_id):  # only entries answer clients
@@ -214,29 +184,19 @@ class HelperTask(Machine, kw_only=True):
                 return [_decline(position.entry, forwarded, f"has received a request from {sender} that does not fit")]
             is_cost_known = not (is_media(forwarded.inputs, export.signature) or has_varying_cost(export.signature))
             flops = loaded.flops * prod(forwarded.inputs[0].shape[:1]) if is_cost_known else 0.0
-            return self._enqueue(QueuedRequest(position, loaded, forwarded, flops))
-        rows = forwarded.rows
-        outcomes = forwarded.outcomes
-        score_bytes = row_bytes(export.signature.outputs[0])
-        # `outcomes` records which rows have finished in earlier helpers, so it is empty if the entry is the sender.
-        row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
-        if not (
-            export.borders
-            and row_counts_match
-            and rows.fits(tensor_before(export, position.span.first), self.plan.activations)
-            and outcomes.fits(score_bytes)
-        ):
+            return self._enqueue(QueuedRun(position, loaded, forwarded, flops, tensor_bytes(forwarded.inputs)))
+        run, signature = forwarded.run, export.signature
+        max_rows = min(self.plan.max_batch, run_rows(export)) if signature.batches else 0
+        tensors = crossing_before(export, position.span.first)
+        if not (export.borders and run.fits(tensors, self.plan.activations, max_rows)):
             return [_decline(position.entry, forwarded, f"has received rows from {sender} that do not fit")]
-        activation_bytes = rows.count * row_bytes(tensor_before(export, position.span.end))
-        result_bytes = max(rows.count, len(outcomes.statuses)) * score_bytes
-        if max(activation_bytes, result_bytes) > MAX_TENSOR_BYTES:
-            return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
-        return self._enqueue(QueuedRows(position, loaded, forwarded, score_bytes))
+        rows = prod(run.tensors[0].shape) / max(1, prod(tensors[0].shape))
+        flops = 0.0 if has_varying_cost(signature) else loaded.flops * rows
+        return self._enqueue(QueuedRun(position, loaded, forwarded, flops, run.size_bytes))
 
-    def _enqueue(self, new: QueuedRows | QueuedRequest) -> list[Command]:
+    def _enqueue(self, new: QueuedRun) -> list[Command]:
         position = new.position
-        waiting: list[QueuedRows | QueuedRequest] = [*self.queue, *self.requests]
-        sizes = [(queued.position.entry, queued.size_bytes) for queued in waiting]
+        sizes = [(queued.position.entry, queued.size_bytes) for queued in self.queue]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
         # The limit for all entries is higher than the limit for each, so that no entry alone can fill the queue.
@@ -246,69 +206,45 @@ class HelperTask(Machine, kw_only=True):
             or sum(size for _, size in sizes) >= capacity_bytes + MAX_TENSOR_BYTES
         ):
             return [_decline(position.entry, new.forwarded, "has a full queue")]
-        if isinstance(new, QueuedRows):
-            self.queue.append(new)
-        else:
-            self.requests.append(new)
+        self.queue.append(new)
         return []
 
-    def _begin_batch(self) -> RunOpWithArgument:
-        """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
-        first, *others = self.queue
-        self.queue = []
-        self.batch = [first]
-        rows = first.forwarded.rows.count
-        for queued in others:
-            if queued.loaded == first.loaded and rows + queued.forwarded.rows.count <= self.plan.max_batch:
-                self.batch.append(queued)
-                rows += queued.forwarded.rows.count
-            else:
-                self.queue.append(queued)
+    def _begin_run(self) -> RunOpWithArgument:
+        queued = self.running = self.queue.pop(0)
+        self.batch_count += 1
         params: OpParams = {
-            "flops": first.loaded.flops * rows,
+            "flops": queued.flops,
             "batch": self.batch_count,
+            "min_score": self.plan.min_score or 0.0,
             "activations": cut_codec_name(self.plan.activations),
         }
-        return RunOpWithArgument(
-            "advance",
-            {"session": first.loaded.session},
-            ("advance",),
-            params,
-            argument=[[queued.forwarded.rows] for queued in self.batch],
-        )
+        refs, message = {"session": queued.loaded.session}, queued.forwarded
+        if isinstance(message, ForwardedRequest):
+            return RunOpWithArgument("answer", refs, ("run",), params, argument=message)
+        return RunOpWithArgument("advance", refs, ("run",), params, argument=message.run)
 
-    def _begin_request(self) -> RunOpWithArgument:
-        queued = self.running_request = self.requests.pop(0)
-        request = queued.forwarded
-        params: OpParams = {"flops": queued.flops, "batch": self.batch_count, "min_score": self.plan.min_score or 0.0}
-        return RunOpWithArgument("answer", {"session": queued.loaded.session}, ("answer",), params, argument=request)
-
-    def _on_answered(self, event: OpCompleted | OpFailed) -> Send:
-        assert self.running_request is not None
-        entry, request = self.running_request.position.entry, self.running_request.forwarded
-        self.running_request = None
-        if isinstance(event, OpFailed):
-            return _decline(entry, request, "has failed to run the model")
-        match event.result:
-            case InferRefusal() as refusal:
-                answer = ForwardedAnswer(request.batch_id, refusal=refusal)
-            case WarnedOutputs(outputs, warnings):
-                answer = ForwardedAnswer(request.batch_id, outputs, warnings)
-            case outputs:
-                answer = ForwardedAnswer(request.batch_id, outputs)
-        return Send(entry, answer, newest=2 * MAX_BATCHES_IN_FLIGHT)
-
-    def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
-        """Send the unfinished rows to the next task or, if there are none, all scores to the entry.
+    def _pass_on(self, queued: QueuedRun, event: OpCompleted | OpFailed) -> Send:
+        """Send a run to the next task or, once it has ended, to the entry.
 
         `newest` limits how many unacknowledged messages of one type are kept for a receiver that does not respond.
         """
-        position, forwarded = queued.position, queued.forwarded
-        outcomes = forwarded.outcomes.merge(result.outcomes, queued.score_bytes)
-        if not result.pending_rows.count:
-            return Send(position.entry, ChainResult(forwarded.batch_id, outcomes), newest=2 * MAX_BATCHES_IN_FLIGHT)
-        next_message = ForwardedRows(forwarded.chain_key, forwarded.batch_id, result.pending_rows, outcomes)
-        return Send(position.next_task, next_message, newest=2 * MAX_BATCHES_IN_FLIGHT * max(1, len(self.ready_chains)))
+        position, message = queued.position, queued.forwarded
+        if isinstance(event, OpFailed):
+            return _decline(position.entry, message, "has failed to compute its blocks")
+        reply: ChainResult | ForwardedAnswer
+        if isinstance(message, ForwardedRows):
+            run = replace(event.result, exits=(*message.run.exits, *event.result.exits)[:MAX_EXITS])
+            if run.tensors and position.next_task:
+                newest = 2 * MAX_BATCHES_IN_FLIGHT * max(1, len(self.ready_chains))
+                return Send(position.next_task, replace(message, run=run), newest=newest)
+            reply = ChainResult(message.batch_id, run)
+        elif isinstance(event.result, InferRefusal):
+            reply = ForwardedAnswer(message.batch_id, refusal=event.result)
+        elif isinstance(event.result, WarnedOutputs):
+            reply = ForwardedAnswer(message.batch_id, event.result.outputs, event.result.warnings)
+        else:
+            reply = ForwardedAnswer(message.batch_id, event.result)
+        return Send(position.entry, reply, newest=2 * MAX_BATCHES_IN_FLIGHT)
 
     # -- chains ----------------------------------------------------------------------------
 
@@ -330,7 +266,13 @@ class HelperTask(Machine, kw_only=True):
             (position.span for position in self.positions.values()),
             deployment.attempt,
         )
-        return self._on_chains_changed()
+        dropped = [queued for queued in self.queue if self.blocks.lacks_any([queued.loaded.session])]
+        self.queue = [queued for queued in self.queue if queued not in dropped]
+        declines = (_decline(each.position.entry, each.forwarded, "has dropped its blocks") for each in dropped)
+        return [*declines, *self._on_chains_changed()]
+
+    def _next_load(self) -> list[RunOpWithArgument]:
+        return self.blocks.next_op(self.plan, [self.running.loaded.session] if self.running else ())
 
     def _on_chains_changed(self) -> list[Command]:
         """Recompute which chains are ready here, and notify the entries for which that has changed."""
@@ -346,7 +288,7 @@ class HelperTask(Machine, kw_only=True):
             for entry in previously_ready | self.ready_chains
             if previously_ready.get(entry) != self.ready_chains.get(entry) and entry in self.live_tasks
         ]
-        return [*map(self._pong, entries), self._served_versions(), *self.blocks.next_op(self.plan)]
+        return [*map(self._pong, entries), self._served_versions(), *self._next_load()]
 
     def _pong(self, recipient: str, ping_number: int = 0) -> Send:
         self.pong_serial += 1

@@ -8,15 +8,16 @@ blocks and return the *scores*, the model's outputs. A *route* is a chain whose 
 A helper that runs the whole model may be sent a request as it is, in place of rows (ADR 106).
 
 The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named
-computation). The op `advance` runs rows through this node's blocks, and `infer` through the full model.
+computation). The ops `begin`, `advance` and `finish` take a batch along a chain, and `infer` through the full model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from math import inf, prod
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -40,15 +41,14 @@ from fog_common.wire.text import printable
 from fog_learning.core.costs.cut_codecs import cut_codec_name
 from fog_learning.methods.serve.backlog import AdmittedRequest
 from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, BlockSpan
+from fog_learning.methods.serve.chain_batches import ChainBatch, OpenBatches, SentRun
 from fog_learning.methods.serve.chains import ChainRoute, RouteTable
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
 from fog_learning.serving.inference.forwarded_answers import outputs_fit
 from fog_learning.serving.inference.messages import (
-    MAX_TENSOR_BYTES,
     InferRefusal,
     InferRequest,
-    InferTensor,
     InferTensors,
     RefusalReason,
     RunResult,
@@ -56,12 +56,9 @@ from fog_learning.serving.inference.messages import (
     WarnedOutputs,
     tensor_bytes,
 )
-from fog_learning.serving.inference.op_table import AdvanceResult
+from fog_learning.serving.inference.op_table import StartedBatch
 from fog_learning.serving.inference.split_messages import (
     MAX_BATCHES_IN_FLIGHT,
-    ROW_EXITED_EARLY,
-    ROW_FAILED,
-    ROW_NOT_FINITE,
     BatchDeclined,
     ChainResult,
     ForwardedAnswer,
@@ -69,8 +66,7 @@ from fog_learning.serving.inference.split_messages import (
     ForwardedRows,
     LinkPing,
     LinkPong,
-    PackedRows,
-    RowOutcomes,
+    StageOutput,
 )
 
 RETRY_INTERVAL_S: Final = 2.0
@@ -80,27 +76,10 @@ MAX_PROBE_WAIT_S: Final = 1.0
 MAX_REPORTED_VERSIONS: Final = 8
 """How many loaded versions a report may list."""
 BYTE_INPUT_CHECK_EVERY: Final = 64
-"""One in this many batches is inspected to determine `SplitEntryTask.byte_inputs`."""
+"""One in this many ops inspects its inputs, to determine `SplitEntryTask.byte_inputs`."""
 MAX_KEPT_FRAMES: Final = 64
 MAX_KEPT_OUTPUT_BYTES: Final = 64 << 10
 """The limits on `SplitEntryTask.frame_answers`, and on each of them."""
-
-
-class InFlightBatch(Struct, gc=False):
-    """A batch that has been sent along a chain, and whose result has not come back."""
-
-    route: ChainRoute
-    requests: list[AdmittedRequest]
-    local_outcomes: list[RowOutcomes]
-    """For each request, which of its rows have already finished on this node, and their scores.
-
-    It is empty for a ForwardedRequest.
-    """
-    rows: int
-    size_bytes: int
-    started_at: float
-    sent_at: float
-    timeout_at: float
 
 
 class SplitEntryTask(EntryTask, kw_only=True):
@@ -112,9 +91,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     these phases:
 
     1. Queued. It waits until its version has a route, and that route can take another batch.
-    2. Decoding. If its inputs are media (files or texts), they are decoded first, and it returns to the queue.
-    3. Running locally. Its batch passes through this node's blocks. If all its rows finish here, it is answered.
-    4. In flight. Its remaining rows are on the chain. It is answered when their scores come back.
+    2. Running locally. Its batch is decoded into runs, which pass through this node's blocks one by one.
+    3. In flight. Each run goes on along the chain at once, so that all stages work at the same time.
+    4. Finishing. When all runs are back, their outputs become the answers. If a batch fails, each request tries alone.
 
     These invariants hold:
 
@@ -122,7 +101,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
       batch or stops being ready, the request returns to the queue and takes the next chain that is ready.
     - A batch that times out is given up only if this node can run the model alone, or if none of its requests is
       waiting any more.
-    - One batch runs locally at a time, and at most MAX_BATCHES_IN_FLIGHT are in flight.
+    - One op computes for a batch at a time, and at most MAX_BATCHES_IN_FLIGHT runs are in flight.
     - A loaded version that loses all its routes keeps admitting requests for `deadline_s`, in case one comes back.
 
     Nothing survives a crash. The new instance uses different batch ids, so it ignores results for the old one.
@@ -138,7 +117,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     routes: RouteTable = field(default_factory=RouteTable)
     route: ChainRoute | None = None
     """The route of the batch that is running locally."""
-    in_flight: dict[int, InFlightBatch] = field(default_factory=dict)
+    open: OpenBatches = field(default_factory=OpenBatches)
+    computing: int = 0
+    """The number of the open batch that an op is working on, or 0. Its requests are then `batch`."""
     unroutable_since: dict[int, float] = field(default_factory=dict)
     """For each version that has no route, the time since when."""
     probe_due_since: float | None = None
@@ -146,6 +127,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     readiness_polled_at: float = -RETRY_INTERVAL_S
     byte_inputs: bool | None = None
     """Whether the last inspected inputs were integers from 0 to 255, which travel as one byte each. None if unknown."""
+    next_look_at: int = 0
     frame_answers: dict[tuple[int, str], InferTensors] = field(default_factory=dict)
     """The helpers' latest answers to frames, by version and digest. A still scene repeats its request (ADR 103)."""
 
@@ -174,6 +156,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             sum(rows.values()),
             rows["exit"],
             self._route_problem(version) or "",
+            self.blocks.stored_versions,
         )
         # A version with open requests still counts as loaded, so that a rollout does not end before they are answered.
         loaded = {
@@ -188,11 +171,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
         )
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
+        commands = self._dispatch(event, now)
+        return commands if self.batch or not self.open.batches else commands + self._continue_batches(now)
+
+    def _dispatch(self, event: Event, now: float) -> list[Command]:
         match event:
-            case OpCompleted(("decode",)):
-                return self._on_decoded(event.result, now)
-            case OpFailed(("decode",), reason):
-                return self._on_decoded([InferRefusal("failed", reason)] * len(self.batch), now)
             case OpCompleted(("compress",)):
                 (admitted,), self.batch = self.batch, []
                 admitted.compressed_frame = event.result
@@ -202,10 +185,12 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 return self._end_batch([InferRefusal("failed", reason)], now)
             case Delivered(sender, ForwardedAnswer() as answer):
                 return self._on_forwarded_answer(sender, answer, now)
-            case OpCompleted(("advance",)):
-                return self._on_local_blocks_done(event.result[0], now)
-            case Delivered(sender, ChainResult(batch_id, outcomes)):
-                return self._on_chain_result(sender, batch_id, outcomes, now)
+            case OpCompleted(("chain",)):
+                return self._on_computed(event.result, now)
+            case OpFailed(("chain",), reason):
+                return self._on_computed(InferRefusal("failed", reason), now)
+            case Delivered(sender, ChainResult(batch_id, run)):
+                return self._on_chain_result(sender, batch_id, run, now)
             case Delivered(sender, BatchDeclined(batch_id, reason)):
                 return self._on_declined(sender, batch_id, printable(reason, 200), now)
             case Delivered(sender, LinkPong() as pong):
@@ -216,11 +201,11 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 return []  # helpers are not allowed to send requests
             case OpCompleted(("infer",)):
                 return self._end_batch_locally(event.result, now)
-            case OpFailed(("advance" | "infer",), reason):
+            case OpFailed(("infer",), reason):
                 return self._end_batch_locally([InferRefusal("failed", reason)] * len(self.batch), now)
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
                 should_report = self.blocks.on_op_ended(event)
-                return self._on_versions_changed(now) if should_report else [*self.blocks.next_op(self.plan)]
+                return self._on_versions_changed(now) if should_report else [*self._next_load()]
             case Started(roster):
                 # The roster lists the live tasks. `slot` numbers the entry tasks from 0, and is -1 for a helper.
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
@@ -241,30 +226,29 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
         """Include those in flight, unless they were already `refused`, for example because their deadline passed."""
         yield from super()._unanswered_requests()
-        yield from (
-            admitted
-            for sent_batch in self.in_flight.values()
-            for admitted in sent_batch.requests
-            if not admitted.refused
-        )
+        for batch in self.open.batches.values():
+            yield from () if batch.number == self.computing else batch.waiting
 
     def _routes_in_use(self) -> list[ChainRoute]:
-        routes = [sent_batch.route for sent_batch in self.in_flight.values()]
-        if self.route is not None:
-            routes.append(self.route)
-        return routes
+        return [*(batch.route for batch in self.open.batches.values()), *filter(None, [self.route])]
+
+    def _next_load(self) -> list[RunOpWithArgument]:
+        return self.blocks.next_op(self.plan, (route.session for route in self._routes_in_use()))
+
+    def _is_saturated(self, route: ChainRoute) -> bool:
+        """Two runs for each stage keep a large model's chain busy. More would wait where no deadline ends them."""
+        is_large = route.max_rows == 1 and not self.plan.sends_only_inputs
+        return (
+            len(self.open.in_flight) >= min(MAX_BATCHES_IN_FLIGHT, 2 * len(route.chain.tasks) if is_large else inf)
+            or sum(sent.size_bytes for sent in self.open.in_flight.values()) >= self.plan.queue_bytes
+        )
 
     def _first_runnable_index(self, now: float) -> int | None:
-        is_held_for_probe = self.probe_due_since is not None and now >= self.probe_due_since + MAX_PROBE_WAIT_S
-        is_saturated = (
-            is_held_for_probe
-            or len(self.in_flight) >= MAX_BATCHES_IN_FLIGHT
-            or sum(sent_batch.size_bytes for sent_batch in self.in_flight.values()) >= self.plan.queue_bytes
-        )
+        is_held = self.probe_due_since is not None and now >= self.probe_due_since + MAX_PROBE_WAIT_S
         runnable_versions = {
             version
             for version, route in self.routes.best.items()
-            if not (route.chain.hops and (is_saturated or self._should_wait_for_more_rows(route)))
+            if not (route.chain.hops and (is_held or self._is_saturated(route) or self._awaits_more_rows(route)))
         }
         if not runnable_versions:
             return None
@@ -309,103 +293,111 @@ class SplitEntryTask(EntryTask, kw_only=True):
             ):
                 admitted.running_version = running_version
 
-    def _should_wait_for_more_rows(self, route: ChainRoute) -> bool:
+    def _awaits_more_rows(self, route: ChainRoute) -> bool:
         """Whether to hold back a small batch from a low-latency chain that is already busy.
 
         Such a chain has recently returned a batch so fast that the overhead per message outweighs the time in transit.
         Two large batches are then faster than many small ones. So the entry waits until as many rows are queued as are
         in flight, or until they fill a batch.
         """
-        if not self.in_flight or not self.routes.is_low_latency(route.chain):
+        if not self.open.in_flight or not self.routes.is_low_latency(route.chain):
             return False
-        max_rows = self.plan.max_batch
-        rows_in_flight = sum(
-            sent_batch.rows for sent_batch in self.in_flight.values() if sent_batch.route.chain == route.chain
-        )
+        max_rows = min(self.plan.max_batch, route.max_rows)
+        batches = self.open.batches
+        rows_in_flight = sum(sent.rows for sent in self.open.in_flight.values() if batches[sent.batch].route == route)
         return sum(admitted.rows for admitted in self.queue.waiting[:max_rows]) < min(rows_in_flight, max_rows)
 
     def _run_batch(self, now: float) -> list[Command]:
         version = self.batch[0].running_version.version
-        rows = sum(admitted.rows for admitted in self.batch)
         route = self.routes.best[version]
+        release = self.blocks.releases[version]
+        first, *others = self.batch
+        is_frame = route.chain.hops and not others and self._is_frame(first)
+        if is_frame and (outputs := self.frame_answers.get((version, first.caller.digest))):
+            self._keep_frame_answer(first, outputs)
+            return self._end_batch([outputs], now)
         if self._is_sent_whole(self.batch[0], route):
             return self._forward_request(route, now)
-        if not self.blocks.releases[version].export.borders:
-            self.route, self.session = route, route.session
-            return [self._infer_op()]
-        if self.batch[0].has_undecoded_media:
-            argument = (
-                self.blocks.releases[version].export.signature,
-                [admitted.request.inputs for admitted in self.batch],
-            )
-            return [RunOpWithArgument("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
-        if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
-            route = self.routes.local_only.get(version, route)
-        if rows > route.max_rows:
-            reason = (
-                f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; "
-                f"send at most {route.max_rows}"
-            )
-            return self._end_batch([InferRefusal("too_large", reason)] * len(self.batch), now)
-        self.route = route
-        self.session = route.session  # the inference session that holds this node's blocks
         self.prober.uses += len(self.batch)  # links are measured again only after enough requests
-        checks_byte_inputs = int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1)
+        looks = self.batch_count >= self.next_look_at and bool(release.export.borders)
         timing_ops = self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
         # Without helpers and early exits, use the op `infer`, which costs no more than for a model that is not split.
-        if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):
+        if not (looks or route.chain.hops or release.exits):
+            self.route, self.session = route, route.session
             return [self._infer_op(), *timing_ops]
-        # The coding "plain" leaves the values in their own data type.
-        inputs = [PackedRows(admitted.rows, "plain", admitted.request.inputs[0].data) for admitted in self.batch]
+        self.next_look_at = self.batch_count + BYTE_INPUT_CHECK_EVERY if looks else self.next_look_at
+        batch = self.open.add(ChainBatch(self.batch_count, route, self.batch, now))
+        rows = min(route.max_rows, sum(admitted.rows for admitted in self.batch))
+        inputs = [admitted.request.inputs for admitted in self.batch]
+        return [self._chain_op("begin", batch, inputs, max(1.0, route.flops) * rows, looks), *timing_ops]
+
+    def _continue_batches(self, now: float) -> list[Command]:
+        """End the batches that have failed. Then finish one whose runs are all back, or compute the next run of one."""
+        commands = []
+        for batch in [batch for batch in self.open.batches.values() if batch.refusal]:
+            commands += self._end_failed(batch, now) + self._report_if_drained(batch.route, now)
+        for batch in sorted(self.open.batches.values(), key=lambda batch: not batch.is_complete):
+            if batch.decoded is None or not batch.waiting:
+                continue
+            if batch.is_complete:
+                outputs = [batch.results[index] for index in range(len(batch.results))]
+                flops = float(sum(output.size_bytes for output in outputs))
+                return [*commands, self._chain_op("finish", batch, (batch.decoded, outputs), flops)]
+            runs = batch.decoded.runs[len(batch.local_runs) : len(batch.local_runs) + 1]
+            if runs and not (batch.route.chain.hops and self._is_saturated(batch.route)):
+                flops = batch.route.flops * prod(runs[0][0].shape[:1])
+                return [*commands, self._chain_op("advance", batch, runs[0], flops)]
+        return commands
+
+    def _chain_op(self, op: str, batch: ChainBatch, argument: object, flops: float, looks: bool = False) -> Command:
+        self.computing, self.batch = batch.number, batch.requests
+        self.route, self.session = batch.route, batch.route.session
+        self.batch_count += op != "begin"  # the number by which the op can be interrupted
+        first = batch.requests[0]
         params: OpParams = {
-            "flops": max(1.0, route.flops) * rows,
+            "flops": flops if first.running_version.flops and not first.has_undecoded_media else 0.0,
             "batch": self.batch_count,
-            "activations": cut_codec_name(self.plan.activations),  # how to compress what is sent to a helper
-            "look": checks_byte_inputs,  # asks the op whether the inputs fit into one byte each
+            "activations": cut_codec_name(self.plan.activations),
+            "look": int(looks),  # asks the op whether the inputs fit into one byte each
         }
-        return [
-            RunOpWithArgument("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
-            *timing_ops,
-        ]
+        return RunOpWithArgument(op, {"session": self.session}, ("chain",), params, argument=argument)
 
     def _is_frame(self, admitted: AdmittedRequest) -> bool:
         signature = self.blocks.releases[admitted.running_version.version].export.signature
         return isinstance(admitted.request, SourceRequest) and signature.accepted_image is not None
 
     def _is_sent_whole(self, admitted: AdmittedRequest, route: ChainRoute) -> bool:
-        """Whether it travels as a ForwardedRequest. If the model has blocks, only a frame gains by that."""
-        if not (route.chain.hops and self.plan.sends_only_inputs):
-            return False
-        has_blocks = bool(self.blocks.releases[route.chain.version].export.borders)
-        return not has_blocks or self._is_frame(admitted)
+        """Whether it travels as a ForwardedRequest. If the model has blocks, only a frame or file gains by that."""
+        if not self.blocks.releases[route.chain.version].export.borders:
+            return bool(route.chain.hops)
+        is_compact = admitted.has_undecoded_media or self._is_frame(admitted)
+        return bool(route.chain.hops) and self.plan.sends_only_inputs and is_compact
 
     def _forward_request(self, route: ChainRoute, now: float) -> list[Command]:
         (admitted,) = self.batch
         release = self.blocks.releases[route.chain.version]
         is_frame = self._is_frame(admitted)
-        if is_frame and (outputs := self.frame_answers.get((release.version, admitted.caller.digest))):
-            self._keep_frame_answer(admitted, outputs)
-            return self._end_batch([outputs], now)
         if is_frame and not admitted.compressed_frame:
             argument = (release.export.signature, admitted.request.inputs)
             return [RunOpWithArgument("compress", {}, ("compress",), {"flops": 0}, argument=argument)]
         self.batch = []
         inputs = admitted.compressed_frame or admitted.request.inputs
         message = ForwardedRequest(route.chain.key, self.last_batch_id + 1, inputs, is_frame, release.scale)
-        return self._send(message, route, [admitted], [], admitted.rows, tensor_bytes(inputs), now)
+        batch = self.open.add(ChainBatch(self.batch_count, route, [admitted], self.batch_started_at))
+        return self._send(message, batch, admitted.rows, tensor_bytes(inputs), now)
 
     def _on_forwarded_answer(self, sender: str, answer: ForwardedAnswer, now: float) -> list[Command]:
-        sent_batch = self.in_flight.get(answer.batch_id)
-        if sent_batch is None or sender not in sent_batch.route.chain.tasks or sent_batch.local_outcomes:
+        batch = self.open.awaiting(answer.batch_id, sender)
+        if batch is None or batch.decoded:
             return []
-        route, (admitted,) = sent_batch.route, sent_batch.requests
+        route, (admitted,) = batch.route, batch.requests
         release = self.blocks.releases.get(route.chain.version)  # it stays as long as the request waits
         inputs = admitted.compressed_frame or admitted.request.inputs
         if release and not (answer.refusal or outputs_fit(answer.outputs, inputs, release.export.signature)):
             return self._on_declined(sender, answer.batch_id, "has sent outputs that do not fit", now)
         commands = self._expire_if_due(now)
-        del self.in_flight[answer.batch_id]
-        self.routes.record_success(route.chain, now - sent_batch.sent_at)
+        self.routes.record_success(route.chain, now - self.open.in_flight[answer.batch_id].sent_at)
+        self.open.close(batch)
         result: RunResult
         if answer.refusal:
             result = InferRefusal(answer.refusal.reason, printable(answer.refusal.detail, 1000))
@@ -415,7 +407,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 self._count_rows("last", admitted.rows)
                 if admitted.compressed_frame and not answer.warnings:
                     self._keep_frame_answer(admitted, answer.outputs)
-        replies = self._reply_to_computed([(admitted, result)], sent_batch.started_at, now)
+        replies = self._reply_to_computed([(admitted, result)], batch.started_at, now)
         return commands + replies + self._report_if_drained(route, now)
 
     def _keep_frame_answer(self, admitted: AdmittedRequest, outputs: InferTensors) -> None:
@@ -425,20 +417,6 @@ class SplitEntryTask(EntryTask, kw_only=True):
             self.frame_answers[key] = outputs
             if len(self.frame_answers) > MAX_KEPT_FRAMES:
                 del self.frame_answers[next(iter(self.frame_answers))]
-
-    def _on_decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
-        """Put the decoded requests back into the queue, because their route may have changed during decoding."""
-        commands = []
-        batch = self.batch
-        self.batch = []
-        for admitted, result in zip(batch, results, strict=True):
-            if not isinstance(result, InferRefusal):
-                admitted.request = replace(admitted.request, inputs=result)
-                admitted.has_undecoded_media = False
-            elif not admitted.refused:
-                commands.append(self._abandon(admitted, result.reason, result.detail))
-        self.queue.requeue([admitted for admitted in batch if not admitted.refused])
-        return commands + self._expire_if_due(now)
 
     def _end_batch_locally(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         assert self.route is not None
@@ -459,123 +437,116 @@ class SplitEntryTask(EntryTask, kw_only=True):
         is_preferred_chain = not split.reason and route.chain in split.chains[:1]
         return "last" if is_preferred_chain else "fallback"
 
-    def _on_local_blocks_done(self, result: AdvanceResult, now: float) -> list[Command]:
-        """Answer the requests that have finished in this node's blocks, and send the remaining rows along the chain."""
-        assert self.route is not None
+    def _on_computed(
+        self, result: StartedBatch | StageOutput | InferRefusal | list[RunResult], now: float
+    ) -> list[Command]:
+        """Go on with the batch for which the op `begin`, `advance` or `finish` has ended."""
         commands = self._expire_if_due(now)
-        route = self.route
-        batch = self.batch
-        self.route = None
-        self.session = None
-        self.batch = []
-        if result.byte_inputs is not None:
-            self.byte_inputs = result.byte_inputs
-        outcomes_per_request = result.outcomes.split((admitted.rows for admitted in batch), route.score_bytes)
-        pairs = list(zip(batch, outcomes_per_request, strict=True))
-        finished = [(admitted, outcomes) for admitted, outcomes in pairs if not outcomes.pending_count]
-        commands += self._reply_to_finished(finished, route, self.batch_started_at, now)
-        unfinished = [(admitted, outcomes) for admitted, outcomes in pairs if outcomes.pending_count]
-        if not self.routes.is_ready(route.chain):
-            self.queue.requeue([admitted for admitted, _ in unfinished if not admitted.refused])
-        elif not all(admitted.refused for admitted, _ in unfinished):
-            requests = [admitted for admitted, _ in unfinished]
-            local_outcomes = [row_outcomes for _, row_outcomes in unfinished]
-            rows = result.pending_rows
-            message = ForwardedRows(route.chain.key, self.last_batch_id + 1, rows)
-            commands += self._send(message, route, requests, local_outcomes, rows.count, len(rows.data), now)
+        batch, route, requests = self.open.batches.get(self.computing), self.route, self.batch
+        assert route is not None
+        self.computing, self.batch = 0, []
+        self.route = self.session = None
+        if batch is None:  # its chain has broken meanwhile
+            self.queue.requeue([admitted for admitted in requests if not admitted.refused])
+            return commands + self._report_if_drained(route, now)
+        batch.requests = requests
+        if isinstance(result, StartedBatch):
+            self.byte_inputs = self.byte_inputs if result.byte_inputs is None else result.byte_inputs
+            batch.decoded, result = result.batch, result.first
+        if not batch.waiting:
+            self.open.close(batch)
+        elif isinstance(result, list) and result:
+            commands += self._answer_batch(batch, result, now)
+        elif not isinstance(result, StageOutput) or result.failure:
+            batch.refusal = result if isinstance(result, InferRefusal) else _failure(result or StageOutput())
+        elif not (result.tensors and route.chain.hops):
+            batch.results[len(batch.local_runs)] = result
+            batch.local_runs.append(StageOutput())
+        else:
+            assert batch.decoded is not None
+            has_rows = requests[0].running_version.supports_batching
+            rows = batch.decoded.runs[len(batch.local_runs)][0].shape[0] - result.exited_rows if has_rows else 0
+            message = ForwardedRows(route.chain.key, self.last_batch_id + 1, StageOutput(result.tensors))
+            commands += self._send(message, batch, rows, message.run.size_bytes, now)
+            batch.local_runs.append(StageOutput(exits=result.exits))
         return commands + self._report_if_drained(route, now)
 
     def _send(
-        self,
-        message: ForwardedRows | ForwardedRequest,
-        route: ChainRoute,
-        requests: list[AdmittedRequest],
-        local_outcomes: list[RowOutcomes],
-        rows: int,
-        size_bytes: int,
-        now: float,
+        self, message: ForwardedRows | ForwardedRequest, batch: ChainBatch, rows: int, size_bytes: int, now: float
     ) -> list[Command]:
         self.last_batch_id = message.batch_id
-        remaining_s = min(admitted.deadline for admitted in requests if not admitted.refused) - now
-        timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, rows, self.blocks)
-        self.in_flight[message.batch_id] = InFlightBatch(
-            route, requests, local_outcomes, rows, size_bytes, self.batch_started_at, now, timeout_at
+        chain = batch.route.chain
+        remaining_s = min(admitted.deadline for admitted in batch.waiting) - now
+        timeout_at = now + self.routes.timeout_s(chain, remaining_s, max(1, rows), self.blocks)
+        self.open.in_flight[message.batch_id] = SentRun(
+            batch.number, len(batch.local_runs), rows, size_bytes, now, timeout_at
         )
         # Beyond `newest`, older unacknowledged messages are dropped.
-        return [Send(route.chain.hops[0].task, message, newest=2 * MAX_BATCHES_IN_FLIGHT), *self._set_timer(timeout_at)]
+        return [Send(chain.hops[0].task, message, newest=2 * MAX_BATCHES_IN_FLIGHT), *self._set_timer(timeout_at)]
 
-    def _on_chain_result(self, sender: str, batch_id: int, outcomes: RowOutcomes, now: float) -> list[Command]:
-        sent_batch = self.in_flight.get(batch_id)
-        if sent_batch is None or sender not in sent_batch.route.chain.tasks or not sent_batch.local_outcomes:
+    def _on_chain_result(self, sender: str, batch_id: int, run: StageOutput, now: float) -> list[Command]:
+        batch = self.open.awaiting(batch_id, sender)
+        if batch is None or not batch.decoded:
             return []
-        route = sent_batch.route
-        counts = [local_outcomes.pending_count for local_outcomes in sent_batch.local_outcomes]
-        if outcomes.pending_count or len(outcomes.statuses) != sum(counts) or not outcomes.fits(route.score_bytes):
+        sent, chain = self.open.in_flight[batch_id], batch.route.chain
+        release = self.blocks.releases.get(chain.version)  # it stays as long as a request waits
+        if release and not (run.failure or run.is_result_of(sent.rows, release.export)):
             return self._on_declined(sender, batch_id, "has sent scores that do not fit", now)
         commands = self._expire_if_due(now)
-        del self.in_flight[batch_id]
-        self.routes.record_success(route.chain, now - sent_batch.sent_at)
-        row_outcomes = [
-            local_outcomes.merge(remote_outcomes, route.score_bytes)
-            for local_outcomes, remote_outcomes in zip(
-                sent_batch.local_outcomes, outcomes.split(counts, route.score_bytes), strict=True
-            )
-        ]
-        pairs = zip(sent_batch.requests, row_outcomes, strict=True)
-        replies = self._reply_to_finished(pairs, route, sent_batch.started_at, now)
-        return commands + replies + self._report_if_drained(route, now)
+        del self.open.in_flight[batch_id]
+        self.routes.record_success(chain, now - sent.sent_at)
+        if run.failure:
+            batch.refusal = _failure(run)
+        elif not batch.waiting:
+            self.open.close(batch)
+        else:
+            batch.results[sent.index] = replace(run, exits=(*batch.local_runs[sent.index].exits, *run.exits))
+        return commands + self._report_if_drained(batch.route, now)
 
-    def _reply_to_finished(
-        self, pairs: Iterable[tuple[AdmittedRequest, RowOutcomes]], route: ChainRoute, started_at: float, now: float
-    ) -> list[Command]:
-        """Reply to requests whose rows have all finished."""
-        results = [
-            (admitted, self._result(admitted, outcomes, route)) for admitted, outcomes in pairs if not admitted.refused
-        ]
-        return self._reply_to_computed(results, started_at, now)
-
-    def _result(
-        self, admitted: AdmittedRequest, outcomes: RowOutcomes, route: ChainRoute
-    ) -> InferTensors | InferRefusal:
-        if ROW_NOT_FINITE in outcomes.statuses:
-            return InferRefusal(
-                "bad_input",
-                f"input {admitted.request.inputs[0].name!r} holds NaN or infinity, the model takes finite values only",
-            )
-        if ROW_FAILED in outcomes.statuses:
-            return InferRefusal(
-                "failed", "the model failed on this request: a block cannot take its values, or its outputs hold NaN"
-            )
-        release = self.blocks.releases[admitted.running_version.version]
-        early_exits = outcomes.statuses.count(ROW_EXITED_EARLY)
+    def _answer_batch(self, batch: ChainBatch, results: list[RunResult], now: float) -> list[Command]:
+        self.open.close(batch)
+        pairs = list(zip(batch.requests, results, strict=True))
+        answered = [pair for pair in pairs if not (pair[0].refused or isinstance(pair[1], InferRefusal))]
+        rows = sum(admitted.rows for admitted, _ in answered)
+        early_exits = min(rows, sum(output.exited_rows for output in batch.results.values()))
         self._count_rows("exit", early_exits)
-        self._count_rows(self._exit_kind_of(route), admitted.rows - early_exits)
-        spec = release.export.signature.outputs[0]
-        return (InferTensor(spec.name, spec.datatype, (admitted.rows, *spec.shape[1:]), outcomes.scores),)
+        self._count_rows(self._exit_kind_of(batch.route), rows - early_exits)
+        for admitted, result in answered:
+            if isinstance(result, tuple) and self._is_frame(admitted):
+                self._keep_frame_answer(admitted, result)
+        return self._reply_to_computed(pairs, batch.started_at, now)
+
+    def _end_failed(self, batch: ChainBatch, now: float) -> list[Command]:
+        """Refuse a single request. Those of a larger batch try again, each by itself."""
+        if len(batch.requests) == 1 and batch.refusal:
+            self.open.close(batch)
+            return self._reply_to_computed([(batch.requests[0], batch.refusal)], batch.started_at, now)
+        for admitted in batch.requests:
+            admitted.runs_alone = True
+        self._requeue([batch])
+        return []
 
     def _report_if_drained(self, route: ChainRoute, now: float) -> list[Command]:
         """Report to the coordinator at once if this chain has been replaced and its last batch has finished."""
         best = self.routes.best.get(route.chain.version)
-        if best is not None and best.chain == route.chain:
+        if best is not None and (best.chain, best.session) == (route.chain, route.session):
             return []
         if any(other.chain == route.chain for other in self._routes_in_use()):
             return []
         return self._on_versions_changed(now)
 
     def _on_declined(self, sender: str, batch_id: int, reason: str, now: float) -> list[Command]:
-        sent_batch = self.in_flight.get(batch_id)
-        if sent_batch is None or sender not in sent_batch.route.chain.tasks:
+        if (batch := self.open.awaiting(batch_id, sender)) is None:
             return []
-        self.routes.back_off(sent_batch.route.chain, f"{sender} {reason}", now)
-        self._requeue_in_flight([batch_id])
+        self.routes.back_off(batch.route.chain, f"{sender} {reason}", now)
+        self._requeue([batch])
         return self._on_versions_changed(now)
 
-    def _requeue_in_flight(self, batch_ids: list[int]) -> None:
-        requests: list[AdmittedRequest] = []
-        for batch_id in batch_ids:
-            sent_batch = self.in_flight.pop(batch_id)
-            requests += [admitted for admitted in sent_batch.requests if not admitted.refused]
-        self.queue.requeue(requests)
+    def _requeue(self, batches: list[ChainBatch]) -> None:
+        """Put their requests back into the queue. Those that an op is working on follow when it ends."""
+        for batch in batches:
+            self.open.close(batch)
+            self.queue.requeue([] if batch.number == self.computing else batch.waiting)
 
     def _abandon(self, admitted: AdmittedRequest, reason: RefusalReason, detail: str) -> Command:
         problem = self._route_problem(admitted.running_version.version) if reason == "deadline" else None
@@ -600,18 +571,18 @@ class SplitEntryTask(EntryTask, kw_only=True):
         A batch is given up if this node can run the model alone, or if none of its requests is waiting any more.
         """
         any_timed_out = False
-        overdue_batches = [sent_batch for sent_batch in self.in_flight.values() if now >= sent_batch.timeout_at]
-        for sent_batch in overdue_batches:
-            chain = sent_batch.route.chain
-            sent_batch.timeout_at = now + RETRY_INTERVAL_S
-            if chain.version in self.routes.local_only or all(admitted.refused for admitted in sent_batch.requests):
-                elapsed_s = now - sent_batch.sent_at
+        for sent in [sent for sent in self.open.in_flight.values() if now >= sent.timeout_at]:
+            batch = self.open.batches[sent.batch]
+            chain = batch.route.chain
+            sent.timeout_at = now + RETRY_INTERVAL_S
+            if chain.version in self.routes.local_only or not batch.waiting:
+                elapsed_s = now - sent.sent_at
                 helpers = " or ".join(chain.tasks[1:])
                 self.routes.back_off(chain, f"{helpers} has not answered for {elapsed_s:.1f} s", now, elapsed_s)
                 self.routes.reset_readiness(chain)
                 any_timed_out = True
         commands = self._reconcile(now, urgent=any_timed_out)
-        next_batch_timeout_at = min((sent_batch.timeout_at for sent_batch in self.in_flight.values()), default=None)
+        next_batch_timeout_at = min((sent.timeout_at for sent in self.open.in_flight.values()), default=None)
         for wake_at in (next_batch_timeout_at, self.prober.timeout_at):
             if wake_at is not None and wake_at > now:
                 commands += self._set_timer(wake_at)
@@ -624,7 +595,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             was_waiting = self.probe_due_since is not None
             self.probe_due_since = None
             return self._set_timer(now) if was_waiting else []
-        if self.in_flight:
+        if self.open.in_flight:
             if self.probe_due_since is None:
                 self.probe_due_since = now
             return []
@@ -664,15 +635,23 @@ class SplitEntryTask(EntryTask, kw_only=True):
             for version in (*routes.best, *versions_in_grace)
         }
         versions.set_from_blocks(blocks.releases, sessions, blocks.failures())
-        self._requeue_in_flight(
-            [batch_id for batch_id, sent_batch in self.in_flight.items() if not routes.is_ready(sent_batch.route.chain)]
+        sending = {sent.batch for sent in self.open.in_flight.values()}
+        self._requeue(
+            [
+                batch
+                for batch in self.open.batches.values()
+                if not (batch.is_complete or routes.is_ready(batch.route.chain))
+                or not (batch.number in sending or batch.waiting)
+            ]
         )
         # The default version may have changed above, leaving an older one unused. If so, drop its blocks and routes.
         if self._update_desired_blocks():
             routes.choose_routes(blocks, now)
         # `links` names the helpers to which this node may have to send activations.
-        self.prober.set_targets(task for task in versions.deployment.links if task in routes.live_helpers)
-        commands: list[Command] = [*blocks.next_op(self.plan), *self._poll_helpers(now)]
+        split = versions.deployment.active.split
+        links = () if split is not None and split.skips_probes else versions.deployment.links
+        self.prober.set_targets(task for task in links if task in routes.live_helpers)
+        commands: list[Command] = [*self._next_load(), *self._poll_helpers(now)]
         if urgent or previous_state != (routes.best, routes.problems, versions.default_version):
             commands += super()._on_versions_changed(now)
         return commands
@@ -681,7 +660,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         """Tell the loader which spans (ranges of blocks) are needed, and return whether the versions have changed.
 
         These are the spans of the deployed versions, and of older ones that are still the default or have open
-        requests.
+        requests, if there is room for those.
         """
         versions = self.versions
         blocks = self.blocks
@@ -699,7 +678,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         desired_spans = [
             BlockSpan.of(chain, chain.entry, release)
             for release in releases.values()
-            if release.split is not None
+            if release.split is not None and (release in versions.desired_releases or not release.split.is_tight)
             for chain in release.split.chains
         ]
         # `attempt` numbers the rollout. A new number makes the node retry what has failed to load.
@@ -727,3 +706,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if wake_at is not None:
             commands += self._set_timer(wake_at)
         return commands
+
+
+def _failure(run: StageOutput) -> InferRefusal:
+    return InferRefusal("failed", printable(run.failure, 1000))

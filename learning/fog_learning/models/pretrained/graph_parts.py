@@ -1,11 +1,11 @@
-"""Makes ONNX models of their own from a frozen base and from a head, by editing their protobuf encoding.
+"""Takes ONNX models apart and joins them, by editing their protobuf encoding.
 
 A node lacks the package onnx. The numbers here are those of the fields in onnx.proto.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from fog_learning.models.pretrained.graph_screening import fields_of
@@ -61,6 +61,19 @@ def without_weights(model: memoryview, file_name: str, offset: int) -> bytes:
         return b"".join(parts)
 
     return edited(model, offset, (_MODEL_GRAPH, _GRAPH_TENSOR, _TENSOR_DATA))
+
+
+def join_blocks(blocks: Sequence[bytes]) -> bytes:
+    """Return one model with the inputs of the first and the outputs of the last of these consecutive blocks."""
+    if len(blocks) == 1:
+        return blocks[0]
+    fields: dict[bytes, None] = {}  # a weight that two blocks share is kept once
+    for index, block in enumerate(blocks):
+        dropped = (_GRAPH_INPUT * (index > 0), _GRAPH_OUTPUT * (index < len(blocks) - 1))
+        for graph in _nested(memoryview(block), _MODEL_GRAPH):
+            fields |= {bytes(each.encoded): None for each in fields_of(graph) if each.number not in dropped}
+    others = (each.encoded for each in fields_of(memoryview(blocks[0])) if each.number != _MODEL_GRAPH)
+    return b"".join((*others, _field(_MODEL_GRAPH, b"".join(fields))))
 
 
 def output_ending(name: str) -> bytes:

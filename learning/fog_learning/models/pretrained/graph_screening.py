@@ -20,6 +20,16 @@ _NESTED_MESSAGES: Final = {
     ("node", 5): "attribute",
     ("attribute", 5): "tensor",
     ("attribute", 10): "tensor",
+    ("attribute", 6): "graph",
+    ("attribute", 11): "graph",
+    ("model", 25): "function",
+    ("function", 7): "node",
+    ("function", 11): "attribute",
+    ("graph", 15): "sparse",
+    ("attribute", 22): "sparse",
+    ("attribute", 23): "sparse",
+    ("sparse", 1): "tensor",
+    ("sparse", 2): "tensor",
 }
 _REFUSED_FIELDS: Final = {
     ("model", 25): "functions",
@@ -47,6 +57,15 @@ class Field(NamedTuple):
 def screen_graph(model: bytes | memoryview) -> None:
     """Raise ConfigError unless the ONNX model has only what the graph of a base may have."""
     _screen_message("model", memoryview(model))
+
+
+def names_other_files(message: memoryview, kind: str = "model") -> bool:
+    """Whether any tensor of an ONNX model, which may have any operators, is external data."""
+    return any(
+        (kind, number) == ("tensor", 13)
+        or (content and (nested := _NESTED_MESSAGES.get((kind, number))) and names_other_files(content, nested))
+        for number, content, _ in fields_of(message)
+    )
 
 
 def _screen_message(kind: str, message: memoryview) -> None:

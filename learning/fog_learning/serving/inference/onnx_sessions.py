@@ -38,6 +38,12 @@ def built_providers() -> list[str]:
     ]
 
 
+def run_options() -> Terminable:
+    """Return options for a run, through which another thread can abort it by setting `terminate`."""
+    options: Terminable = onnxruntime.RunOptions()
+    return options
+
+
 class CpuGraph:
     """A loaded ONNX graph that runs on the CPU. It implements the protocol `Runnable`.
 
@@ -59,10 +65,7 @@ class CpuGraph:
             for each in self._session.get_inputs()
         }
 
-    def options(self) -> Terminable:
-        """Return options for `run`, through which another thread can abort it by setting `terminate`."""
-        options: Terminable = onnxruntime.RunOptions()
-        return options
+    options = staticmethod(run_options)
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         try:

@@ -2,24 +2,24 @@
 
 It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
 model, which stays in the job's worker process and is passed by a ref (a handle). A Release is one version of a model as
-this node must run it, and a Signature describes its inputs and outputs. The last five ops serve a model that is split
-between nodes into blocks of layers, and PackedRows are the encoded rows (examples) that enter a block.
+this node must run it, and a Signature describes its inputs and outputs. The last seven ops serve a model that is split
+between nodes into blocks of layers.
 
 | op          | input refs      | argument               | new ref | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
 | infer       | session         | inputs of each request |         | a RunResult for each              |
-| decode      |                 | Signature, image files |         | pixels or InferRefusal, for each  |
 | shadow      | active, standby | ShadowRequest          |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
-| advance     | session         | lists of PackedRows    |         | an AdvanceResult for each list    |
+| begin       | session         | inputs of each request |         | StartedBatch or InferRefusal      |
+| advance     | session         | a run, or StageOutput  |         | StageOutput                       |
+| finish      | session         | DecodedBatch, outputs  |         | a RunResult for each request      |
 | time_blocks | session         | number of runs         |         |                                   |
 | compress    |                 | Signature, a frame     |         | the inputs of a ForwardedRequest  |
 | answer      | session         | ForwardedRequest       |         | a RunResult                       |
 
-`shadow` compares the version that answers requests (active) with another loaded one (standby). `advance` runs rows
-through this node's blocks. `interrupt` takes a session and the number of a batch, and ends that batch before its next
-ONNX operator.
+`shadow` compares the version that answers requests (active) with another loaded one (standby). `interrupt` takes a
+session and the number of a batch, and ends that batch before its next ONNX operator.
 
 A model's errors are returned as results and never raised, because the worker logs exceptions and a runtime's message
 may quote an input.
@@ -33,7 +33,7 @@ from msgspec import Struct
 
 from fog_learning.core.op import Arguments, Op, Workload
 from fog_learning.serving.inference.messages import InferTensors
-from fog_learning.serving.inference.split_messages import PackedRows, RowOutcomes
+from fog_learning.serving.inference.split_messages import StageOutput
 
 AgreeBy = Literal["auto", "class", "value"]
 REUSED_METRIC: Final = "reused"
@@ -62,12 +62,24 @@ class ShadowResult(Struct, frozen=True):
     """The CPU seconds of one run, like `active_s`. None means that the version failed."""
 
 
-class AdvanceResult(Struct, frozen=True, gc=False):
-    """The outcomes of rows after one node's blocks, and the activations of those that need further blocks."""
+class DecodedRequest(Struct, frozen=True, gc=False):
+    """A request's share of a batch, and for files or texts the fields of its `MediaFeed`."""
 
-    outcomes: RowOutcomes
-    """The status of each row, and the model's outputs for those that have finished."""
-    pending_rows: PackedRows
+    rows: int
+    framings: tuple[tuple[tuple[float, float, float, float], tuple[int, int]], ...] = ()
+    pieces: tuple[int, ...] | None = None
+
+
+class DecodedBatch(Struct, frozen=True, gc=False):
+    requests: list[DecodedRequest]
+    runs: list[InferTensors]
+    """The feeds that the whole model would compute one after the other."""
+
+
+class StartedBatch(Struct, frozen=True, gc=False):
+    batch: DecodedBatch
+    first: StageOutput
+    """The first run after the entry's blocks."""
     byte_inputs: bool | None = None
     """Whether the inputs can be sent as uint8 without loss, or None if that was not checked."""
 
@@ -78,24 +90,26 @@ def _flops(work: Workload, params: Arguments) -> float:
 
 _MODEL_OPS_MODULE: Final = "fog_learning.serving.runtime.model_ops"
 _BLOCK_OPS_MODULE: Final = "fog_learning.serving.runtime.block_ops"
+_LOADING_MODULE: Final = "fog_learning.serving.runtime.block_loading"
 _OFFLOAD_OPS_MODULE: Final = "fog_learning.serving.runtime.offload_ops"
 # `family` groups the ops in telemetry, `engine` chooses their backend, and `files` gives them the node's file store.
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODEL_OPS_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODEL_OPS_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
-    Op(name="decode", function=f"{_MODEL_OPS_MODULE}:decode", family="infer", engine="onnx", flops=_flops),
     Op(name="interrupt", function=f"{_MODEL_OPS_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
     Op(name="shadow", function=f"{_MODEL_OPS_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
     Op(
         name="load_blocks",
-        function=f"{_BLOCK_OPS_MODULE}:load_blocks",
+        function=f"{_LOADING_MODULE}:load_blocks",
         family="load",
         engine="onnx",
         flops=_flops,
         files=True,
     ),
+    Op(name="begin", function=f"{_BLOCK_OPS_MODULE}:begin", family="infer", engine="onnx", flops=_flops),
+    Op(name="finish", function=f"{_BLOCK_OPS_MODULE}:finish", family="infer", engine="onnx", flops=_flops),
     Op(name="advance", function=f"{_BLOCK_OPS_MODULE}:advance", family="infer", engine="onnx", flops=_flops),
-    Op(name="time_blocks", function=f"{_BLOCK_OPS_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
+    Op(name="time_blocks", function=f"{_LOADING_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
     Op(name="compress", function=f"{_OFFLOAD_OPS_MODULE}:compress_frame", family="infer", engine="onnx", flops=_flops),
     Op(name="answer", function=f"{_OFFLOAD_OPS_MODULE}:answer_forwarded", family="infer", engine="onnx", flops=_flops),
 )

@@ -28,7 +28,7 @@ from fog_learning.serving.inference.baseline_feed import baseline_feed
 from fog_learning.serving.inference.boxes import named_boxes, with_boxes_in_photos, with_min_score
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
 from fog_learning.serving.inference.detections import decode_detections, photo_feed
-from fog_learning.serving.inference.input_review import InputReview
+from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
 from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
@@ -112,7 +112,7 @@ class ModelSession:
         self.signature = signature = release.export.signature
         self.has_base = bool(release.export.parts)
         self._release = release
-        self._graph = graph
+        self.graph = graph
         self._max_batch = max_batch
         self._output_names = [spec.name for spec in signature.outputs]
         self._pads_outputs = bool(signature.length_outputs)
@@ -123,6 +123,13 @@ class ModelSession:
             raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
         self._scale_inputs = scale_feed(release)
         self._self_test()
+
+    def read_metadata(self, graph: Runnable) -> None:
+        """Take the tokenizer and the description of the training table from the graph that begins the model."""
+        if metadata := getattr(graph, "metadata", None):
+            text = self.signature.text
+            self.tokenizer = TextTokenizer(metadata("tokenizer"), text.max_tokens) if text else None
+            self.review = InputReview(metadata(TRAINING_TABLE_KEY), self._release)
 
     def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
@@ -163,7 +170,7 @@ class ModelSession:
 
     def begin_batch(self, batch: int) -> Terminable:
         """Return the run options for the batch with this number, through which it can be interrupted."""
-        options = self._graph.options()
+        options = self.graph.options()
         self._current_batch = batch, options
         if self._interrupted_batch == batch:
             options.terminate = True
@@ -210,19 +217,15 @@ class ModelSession:
         detector = self.signature.detector
         assert detector
         signature = self.signature if min_score is None else with_min_score(self.signature, min_score)
-        if self.signature.batches:
-            chunks = self._split_rows(feed)
-        else:
-            chunks = [_single_row(feed, row) for row in range(_row_count(feed))]
         found = []
-        for chunk in chunks:
+        for chunk in self.runs(feed, as_photos=True):
             outputs = dict(zip(self._output_names, self._run_chunk(chunk, options), strict=True))
             found += decode_detections(signature, outputs)
         return [named_boxes(row, framing, detector.classes) for row, framing in zip(found, framings, strict=True)]
 
     def _run_chunk(self, chunk: Feed, options: Terminable | None) -> list[NDArray[Any]]:
         """Run the graph once. Raises BadRun if an output contradicts the signature."""
-        outputs = self._graph.run(self._output_names, chunk | self._scale_inputs, options)
+        outputs = self.graph.run(self._output_names, chunk | self._scale_inputs, options)
         self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
         for spec, output in zip(self.signature.outputs, outputs, strict=True):
             shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
@@ -258,11 +261,13 @@ class ModelSession:
 
     def seconds(self, feed: Feed) -> float:
         """Return the CPU seconds that the graph alone takes for this feed."""
-        if self._runs_row_by_row(feed):
-            return sum(self.seconds(_single_row(feed, row)) for row in range(_row_count(feed)))
-        return sum(
-            self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed)
-        )
+        return sum(self.graph.seconds(self._output_names, run | self._scale_inputs) for run in self.runs(feed))
+
+    def runs(self, feed: Feed, as_photos: bool = False) -> list[Feed]:
+        """Return the feeds that `run` gives to the graph, in order, or with `as_photos` those of `find_boxes`."""
+        if (as_photos and not self.signature.batches) or self._runs_row_by_row(feed):
+            return [_single_row(feed, row) for row in range(_row_count(feed))]
+        return self._split_rows(feed)
 
     def _split_rows(self, feed: Feed) -> list[Feed]:
         """Split a large feed into chunks, because the memory of a run grows with its rows."""

@@ -1,11 +1,11 @@
 """The messages between nodes that each compute a part of one model for inference. Does no I/O.
 
-The entry is the node that receives requests. It sends each batch of rows (examples) along a chain of segments, which
-are nodes that compute later blocks of layers. A row may finish before the last block at a side head, a small classifier
-for early exit. An entry may have several alternative chains, each identified by a key.
+The entry is the node that receives requests. It sends each run of a batch along a chain of segments, which are nodes
+that compute later blocks of layers. A row may finish before the last block at a side head, a small classifier for early
+exit. An entry may have several alternative chains, each identified by a key.
 
-- ForwardedRows carries a batch from the entry to a segment, and on to the next.
-- ChainResult returns to the entry from the first segment at which all rows have finished.
+- ForwardedRows carries a run from the entry to a segment, and on to the next.
+- ChainResult returns to the entry from the segment at which the run has finished or failed.
 - ForwardedRequest takes the place of ForwardedRows if one segment runs the whole model, and ForwardedAnswer returns.
 - LinkPing goes from the entry to a segment, which replies with LinkPong. A segment also sends LinkPong unasked when its
   chains change.
@@ -16,128 +16,120 @@ design is explained in docs/design/adr, record 33.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from math import prod
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import PerRequestMessage
 from fog_common.wire.data.inputs import Scale
-from fog_common.wire.serving.deployment import TensorSpec
+from fog_common.wire.serving.deployment import MAX_EXITS, CrossingTensor, Export, TensorSpec
 from fog_common.wire.serving.split import ChainKeys
-from fog_common.wire.types import NonNegativeInt, Text
+from fog_common.wire.types import MAX_ITEMS, Dims, NonNegativeInt, Text
 from fog_learning.core.costs.cut_codecs import CutCodec
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferTensors, InputWarnings
-from fog_learning.serving.inference.split_settings import Coding, row_bytes
+from fog_learning.data.requests.served_columns import shape_matches
+from fog_learning.serving.inference.checks import data_problem
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    InferRefusal,
+    InferTensor,
+    InferTensors,
+    InputWarnings,
+)
+from fog_learning.serving.inference.split_settings import Coding, crossing_before, packed_bytes
 
 MAX_BATCHES_IN_FLIGHT: Final = 16
-"""The most batches that one entry may have in flight at a time."""
+"""The most runs that one entry may have in flight at a time."""
 MAX_PING_BYTES: Final = 64 << 10
-ROW_PENDING, ROW_EXITED_EARLY, ROW_COMPLETED, ROW_FAILED, ROW_NOT_FINITE = range(5)
-"""A row is unfinished, exited at a side head, passed the last block, made the model fail, or had invalid values."""
 RowValues = Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
 
 
-class PackedRows(Struct, frozen=True, array_like=True, gc=False):
-    """Encoded input rows for a block. The shape of a row is not sent, since both nodes know it from the model."""
+class PackedTensor(Struct, frozen=True, array_like=True, gc=False):
+    """Its name and type are not sent, since both nodes know them from the model."""
 
-    count: NonNegativeInt
+    shape: Dims
     coding: Coding
     data: RowValues
 
-    def fits(self, tensor: TensorSpec, activations: CutCodec = "float32") -> bool:
-        """Whether the data is the right size for `count` rows of this tensor, given the job's codec for activations."""
-        # "plain" sends values in their own type. The other codings are only for float32.
-        decodable = self.coding == "plain" or tensor.datatype == "FP32"
-        size_bytes = self.count * row_bytes(tensor, self.coding, activations)
-        return (
-            decodable
-            and 0 < self.count * row_bytes(tensor) <= MAX_TENSOR_BYTES  # the size after decoding
-            and len(self.data) > 0
-            and len(self.data) == size_bytes
-        )
+    def fits(self, spec: TensorSpec, activations: CutCodec = "float32") -> bool:
+        """Whether it decodes to such a tensor, given the job's codec for activations."""
+        if len(self.shape) != len(spec.shape) or not shape_matches(self.shape, spec.shape):
+            return False
+        if self.coding == "plain":
+            return data_problem(InferTensor(spec.name, spec.datatype, self.shape, self.data)) is None
+        size_bytes = packed_bytes(spec.datatype, self.shape, self.coding, activations) if self.shape else 0
+        return spec.datatype == "FP32" and 0 < len(self.data) == size_bytes and prod(self.shape) > 0
 
     def __repr__(self) -> str:
-        """Describe the rows without their values, which no log may contain."""
-        return f"PackedRows({self.count}, {self.coding})"
+        """Describe the tensor without its values, which no log may contain."""
+        return f"PackedTensor({list(self.shape)}, {self.coding})"
 
 
-class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
-    """The status of each row in a batch, and the scores (model outputs) of the rows that have finished.
+class ExitedRows(Struct, frozen=True, array_like=True, gc=False):
+    """A byte for each row that has reached a side head, which is 1 if it has exited there, and the scores of those."""
 
-    `statuses` has one byte per row. `scores` concatenates the outputs of all rows that are not ROW_PENDING, with zeros
-    for a row that has no output.
-    """
+    has_exited: RowValues
+    scores: RowValues
 
-    statuses: RowValues = b""
-    scores: RowValues = b""
+    def __repr__(self) -> str:
+        return f"ExitedRows({self.has_exited.count(1)} of {len(self.has_exited)})"
+
+
+class StageOutput(Struct, frozen=True, array_like=True, gc=False):
+    """A run after some blocks. It has no tensors if all its rows have exited, or if it has failed."""
+
+    tensors: Annotated[tuple[PackedTensor, ...], Meta(max_length=MAX_ITEMS)] = ()
+    exits: Annotated[tuple[ExitedRows, ...], Meta(max_length=MAX_EXITS)] = ()
+    """In a message, they leave out the entry's own."""
+    failure: Text = ""
 
     @property
-    def pending_count(self) -> int:
-        return self.statuses.count(ROW_PENDING)
+    def size_bytes(self) -> int:
+        return sum(len(tensor.data) for tensor in self.tensors) + sum(len(each.scores) for each in self.exits)
 
-    def fits(self, score_bytes: int) -> bool:
-        """Whether the statuses are valid and `scores` has `score_bytes` for each finished row."""
-        return (
-            max(self.statuses, default=ROW_PENDING) <= ROW_NOT_FINITE
-            and len(self.scores) == (len(self.statuses) - self.pending_count) * score_bytes
+    @property
+    def exited_rows(self) -> int:
+        return sum(each.has_exited.count(1) for each in self.exits)
+
+    def fits(self, tensors: Sequence[CrossingTensor], activations: CutCodec, max_rows: int) -> bool:
+        """Whether it has these tensors, for at most `max_rows` rows unless that is 0."""
+        if len(self.tensors) != len(tensors):
+            return False
+        pairs = list(zip(self.tensors, tensors, strict=True))
+        return sum(
+            packed_bytes(each.spec.datatype, packed.shape) for packed, each in pairs
+        ) <= MAX_TENSOR_BYTES and all(
+            packed.fits(each.spec, activations) and not (max_rows and prod(packed.shape) > max_rows * prod(each.shape))
+            for packed, each in pairs
         )
 
-    def merge(self, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
-        """Return these outcomes with the pending rows filled in from `later`, which covers only those rows."""
-        if self.pending_count == len(self.statuses):
-            return later
-        statuses = bytearray()
-        scores = []
-        later_statuses = iter(later.statuses)
-        earlier_offset = later_offset = 0
-        for status in self.statuses:
-            if status != ROW_PENDING:
-                statuses.append(status)
-                scores.append(self.scores[earlier_offset : earlier_offset + score_bytes])
-                earlier_offset += score_bytes
-                continue
-            later_status = next(later_statuses)
-            statuses.append(later_status)
-            if later_status != ROW_PENDING:
-                scores.append(later.scores[later_offset : later_offset + score_bytes])
-                later_offset += score_bytes
-        return RowOutcomes(bytes(statuses), b"".join(scores))
-
-    def split(self, row_counts: Iterable[int], score_bytes: int) -> list[RowOutcomes]:
-        """Split the outcomes into consecutive parts with these numbers of rows."""
-        parts = []
-        row = offset = 0
-        for count in row_counts:
-            statuses = self.statuses[row : row + count]
-            finished_count = count - statuses.count(ROW_PENDING)
-            end = offset + finished_count * score_bytes
-            parts.append(RowOutcomes(statuses, self.scores[offset:end]))
-            row += count
-            offset = end
-        return parts
-
-    def __repr__(self) -> str:
-        return f"RowOutcomes({len(self.statuses)}, open={self.pending_count})"
+    def is_result_of(self, rows: int, export: Export) -> bool:
+        """Whether it could be the model's outputs for this many rows. They are 0 for a model that takes no batches."""
+        score_bytes = 4 * prod(export.signature.outputs[0].shape[1:])
+        for each in self.exits:
+            count = each.has_exited.count(1)
+            if not 0 < count + each.has_exited.count(0) == len(each.has_exited) == rows:
+                return False
+            if len(each.scores) != count * score_bytes or not export.exits:
+                return False
+            rows -= count
+        if self.exits and not rows:
+            return not self.tensors
+        return self.fits(crossing_before(export, export.block_count), "float32", 0) and all(
+            tensor.coding == "plain" and (not rows or tensor.shape[:1] == (rows,)) for tensor in self.tensors
+        )
 
 
 class ForwardedRows(PerRequestMessage, frozen=True, tag="Onward", gc=False):
-    """The pending rows of a batch, sent to the next segment in its chain.
-
-    `outcomes` covers all rows that have left the entry, and is empty on the first hop.
-    """
-
     chain_key: NonNegativeInt = field(name="chain")
     batch_id: NonNegativeInt = field(name="flight")
-    rows: PackedRows
-    outcomes: RowOutcomes = field(default=RowOutcomes(), name="ended")
+    run: StageOutput
 
 
 class ChainResult(PerRequestMessage, frozen=True, tag="Scores", gc=False):
-    """The final outcomes of all rows of a batch that have left the entry."""
-
     batch_id: NonNegativeInt = field(name="flight")
-    outcomes: RowOutcomes = field(name="ended")
+    run: StageOutput
 
 
 class ForwardedRequest(PerRequestMessage, frozen=True, omit_defaults=True, gc=False, tag="ForwardedRequest"):

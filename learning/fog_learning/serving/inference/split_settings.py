@@ -5,13 +5,13 @@ computes the first blocks. Helper nodes compute the later segments, each a range
 classifier after a block, at which a confident row (example) can exit early.
 
 An `Export` describes the model's ONNX files: `whole` is the full model, `blocks` has the file of each block, and
-`borders` the cut point (the output tensor) of each. Both the coordinator and the nodes use this module, which does no
+`borders` the cut point (the tensors that cross) after each. Both the coordinator and the nodes use this module, which does no
 I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import prod
 from typing import Annotated, Final, Literal
 
@@ -19,20 +19,22 @@ from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput
-from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Export, TensorSpec
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, CrossingTensor, Export, SessionMemory, StoredFile
 from fog_common.wire.serving.split import MAX_HOPS
 from fog_common.wire.types import Ratio, ShortStr, ShortStrs
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
-from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
+from fog_learning.serving.inference.checks import ITEM_BYTES
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
 NONE: Final = "none"
 AUTO: Final = "auto"
 ALL: Final = "all"
 INPUT: Final = "input"
 """The cut before the first block."""
-SESSION_MEMORY_FACTOR: Final = 4
-"""The memory that an ONNX model needs while it loads, as a multiple of its file size."""
+RUN_FLOPS: Final = 1e9
+"""A run along a chain gets no more rows than make this much work, so that the stages overlap on a large model."""
+NO_CUT_POINTS: Final = "the model has no place to cut, since it has a single layer or any cut would change its answers"
 FRAME_SHARE: Final = 0.18
 """A compressed frame's share of its raw bytes. With its envelope and its answer, it stays below a fifth."""
 MAX_LOSSLESS_FRAME_BYTES: Final = 16_000
@@ -42,7 +44,7 @@ Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """How rows are encoded for sending.
 
 - `plain` and `float16` send the values in their own type or as float16.
-- `int8` sends each row's minimum and quantisation step as float32, and then one byte per value.
+- `int8` sends the minimum and quantisation step of each of `int8_ranges` as float32, and then one byte per value.
 - `bytes` sends integers from 0 to 255 without loss.
 - `coded` uses the codec that `activations` names (see `fog_learning.compression.codecs.activations`).
 """
@@ -53,9 +55,9 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     cut: ShortStr | ShortStrs = NONE
     """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With
-    `auto`, that node chooses the cuts from measured costs. You can also name up to three blocks, after each of which
-    the next node takes over. `input` is the cut before the first block. By itself it has another node run the whole
-    model, which works for every model.
+    `auto`, the coordinator chooses the cuts from the nodes' memory and measured costs. You can also name up to eight
+    blocks, after each of which the next node takes over. `input` is the cut before the first block. By itself it has
+    another node run the whole model.
     """
     activations: CutCodec = "float32"
     """The codec for activations that cross a cut: `float32`, `float16`, `int8`, or one such as `{quantize: 4}` or
@@ -63,7 +65,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """
     helpers: Annotated[int, Meta(ge=1, le=8)] = 3
     """The number of nodes that are kept ready to compute segments of the model for each entry node, the node that
-    receives the requests.
+    receives the requests. It gets more if the model needs them, and a spare if it has no room for a fallback.
     """
     fallback: bool = True
     """If `true`, an entry node with enough memory keeps the whole model loaded, and answers by itself while its helpers
@@ -106,8 +108,6 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         check_cut_codec(self.activations, "method.activations")
         if len(self.cuts) > MAX_HOPS:
             raise ConfigError(f"method.cut: at most {MAX_HOPS} cuts, got {len(self.cuts)}")
-        if len(self.cuts) > self.helpers:
-            raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many helpers, got {self.helpers}")
         if self.activations != "float32" and not self.is_cut:
             raise ConfigError(
                 "method.activations: without a cut, no activations are sent; set `cut: auto` or remove the key"
@@ -121,8 +121,10 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.cuts == (INPUT,) and self.exit_blocks == ()
 
     def offloads(self, export: Export) -> bool:
-        """Whether the model runs as a single block, from its whole file, because its blocks cannot serve (ADR 106)."""
-        return self.sends_only_inputs and (export.signature.own_scale or _why_not_split(export) is not None)
+        """Whether the model runs as a single block, from its whole file, on a helper that gets the requests (ADR 106)."""
+        signature = export.signature
+        is_special = signature.detector or export.parts or is_anomaly_detector(signature) or keeps_first_block(export)
+        return self.sends_only_inputs and bool(is_special or not (export.borders and signature.batches))
 
     def segment_starts(self, export: Export) -> tuple[int, ...]:
         """Return the index of the first block of each segment after the entry, for cuts that are named.
@@ -131,10 +133,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """
         if self.offloads(export):
             return (0,)
-        if reason := _why_not_split(export):
-            raise ConfigError(
-                f"method.cut, method.exits: {reason}; serve it whole, or on another node with `--cut input` alone"
-            )
+        if self.cuts and not export.borders:
+            raise ConfigError(f"method.cut: {NO_CUT_POINTS}; serve it whole, or on another node with `--cut input`")
         cut_points = [INPUT, *export.borders][:-1]  # a cut after the last block would leave nothing to compute
         for name in self.cuts:
             if name not in cut_points:
@@ -144,34 +144,26 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         starts = tuple(map(cut_points.index, self.cuts))
         if list(starts) != sorted(set(starts)):
             raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
-        if 0 in starts and export.signature.own_scale:  # each node normalises inputs with its own statistics
+        if 0 in starts and keeps_first_block(export):
             raise ConfigError(
-                "method.cut: the model scales its inputs by each node's own numbers, "
+                "method.cut: the model takes words or text, or scales its inputs by each node's own numbers, "
                 "so its first block stays on the entry"
             )
         return starts
 
 
-def _why_not_split(export: Export) -> str | None:
-    signature = export.signature
-    if signature.text:
-        return "a model that takes text cannot be split"
-    if signature.has_strings:
-        return "a model that takes words cannot be split"
-    if signature.detector:
-        return "a model that finds objects cannot be split"
-    if not export.borders and is_anomaly_detector(signature):
-        return "an anomaly detector cannot be split"
-    if export.parts:
-        return "a model from sums on a pretrained base cannot be split"
-    if not export.borders or has_free_axes(signature):
-        return "only a chain of blocks with one input can be split, such as the result of training on one source"
-    return None
+def keeps_first_block(export: Export) -> bool:
+    """Whether the entry must run that block, which has the tokenizer and the known words, or takes the node's scale."""
+    return export.signature.own_scale or bool(export.signature.text) or export.signature.has_strings
 
 
-def offloaded_batch(export: Export) -> int:
-    """Return the most rows in one run of a model without cut points. Photos run singly, which needs the least memory."""
-    return 1 if export.signature.accepted_image else DEFAULT_MAX_BATCH
+def run_rows(export: Export) -> int:
+    """Return the most rows in one run of a chain. Photos run singly on a helper that gets the requests."""
+    if not export.borders:
+        return 1 if export.signature.accepted_image else DEFAULT_MAX_BATCH
+    sizes = (each.memory.row_bytes for each in export.borders.values() if each.memory)
+    row_limit = MAX_TENSOR_BYTES // max(1, *sizes, export.memory.row_bytes if export.memory else 0)
+    return max(1, min(row_limit, int(RUN_FLOPS / max(1.0, sum(block_flops(export))))))
 
 
 def frame_bytes(image: ImageInput) -> int:
@@ -186,33 +178,50 @@ def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else value
 
 
-def tensor_before(export: Export, block: int) -> TensorSpec:
-    """Return the input of the block with this index. One past the last block, that is the model's output."""
+def crossing_before(export: Export, block: int) -> tuple[CrossingTensor, ...]:
+    """Return the inputs of the block with this index. One past the last block, they are the model's outputs."""
+    signature = export.signature
+    kind: Literal["input", "output", "activation"]
     if block == 0:
-        return export.signature.inputs[0]
-    return list(export.borders.values())[block - 1].tensor
+        specs, kind = signature.inputs, "input"
+    elif block == export.block_count:
+        specs, kind = signature.outputs, "output"
+    else:
+        cut_point = list(export.borders.values())[block - 1]
+        if cut_point.crossing:
+            return cut_point.crossing
+        specs, kind = (cut_point.tensor,), "activation"
+    return tuple(CrossingTensor(spec, tuple(spec.concrete_shape(1, signature.trial_length)), kind) for spec in specs)
 
 
-def coding_before(export: Export, block: int, activations: CutCodec, byte_inputs: bool) -> Coding:
-    """Return how a block's input is usually encoded. `byte_inputs` says that the model's inputs fit into uint8."""
-    if tensor_before(export, block).datatype != "FP32":
-        return "plain"
-    if block == 0:
-        return "bytes" if byte_inputs else "plain"
-    if activations == "float32":
-        return "plain"
-    return activations if isinstance(activations, str) else "coded"
+def carries_inputs(export: Export, block: int) -> bool:
+    """Whether raw data crosses the cut before this block, as it does for an autoencoder's score."""
+    return any(tensor.kind == "input" for tensor in crossing_before(export, block))
 
 
-def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCodec = "float32") -> int:
-    """Return the size of one encoded row. For `coded` it is 0 unless `activations` is such a codec."""
-    values = prod(tensor.shape[1:])
-    if coding == "plain":
-        return values * ITEM_BYTES[tensor.datatype]
+def cut_bytes(export: Export, block: int, activations: CutCodec = "float32", byte_inputs: bool = False) -> int:
+    """Return what one row sends into this block. `byte_inputs` says that the model's inputs fit into uint8."""
+    coded: Coding = "plain" if activations == "float32" else activations if isinstance(activations, str) else "coded"
+    codings: dict[str, Coding] = {"activation": coded, "input": "bytes" if byte_inputs and not block else "plain"}
+    return sum(
+        packed_bytes(each.spec.datatype, each.shape, codings.get(each.kind, "plain"), activations)
+        for each in crossing_before(export, block)
+    )
+
+
+def int8_ranges(shape: Sequence[int]) -> int:
+    """Each row gets a range of its own, and so does each token, since a few tokens have far larger values."""
+    return prod(shape[:2] if len(shape) == 3 and shape[2] >= 64 else shape[:1])
+
+
+def packed_bytes(datatype: str, shape: Sequence[int], coding: Coding = "plain", codec: CutCodec = "float32") -> int:
+    """Return the size of an encoded tensor. For `coded` it is 0 unless `codec` is such a one."""
+    if coding == "plain" or datatype != "FP32":
+        return prod(shape) * ITEM_BYTES[datatype]
     if coding == "coded":
-        return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
-    header_bytes = 2 * SCALE_BYTES if coding == "int8" else 0  # the row's minimum and quantisation step
-    return values * BYTES_PER_VALUE.get(coding, 1) + header_bytes
+        values = prod(shape[1:])
+        return 0 if isinstance(codec, str) or not values else prod(shape[:1]) * coded_row_bytes(codec.scheme, values)
+    return prod(shape) * BYTES_PER_VALUE.get(coding, 1) + (2 * SCALE_BYTES * int8_ranges(shape)) * (coding == "int8")
 
 
 def block_flops(export: Export) -> list[float]:
@@ -224,10 +233,38 @@ def block_flops(export: Export) -> list[float]:
 
 def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
     """Estimate the memory that these blocks need in the process that runs them."""
-    files = list(export.blocks.values())
-    sizes = [files[index].size_bytes for index in blocks]
-    if not sizes:
-        return 0
-    # What the full model needs beyond its weights is counted in full, however few of its blocks are loaded.
-    working_bytes = max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes)
-    return SESSION_MEMORY_FACTOR * sum(sizes) + working_bytes
+    return joint_memory_bytes([(export, blocks)])
+
+
+def streaming_bytes(export: Export) -> int:
+    """Return what a node needs beside its own blocks to run all others, if it loads each only while it runs."""
+    return max(blocks_memory_bytes(export, [block]) for block in range(export.block_count))
+
+
+def joint_memory_bytes(segments: Iterable[tuple[Export, Iterable[int]]]) -> int:
+    """Do the same for blocks of several versions. A file counts once, and only one block loads or runs at a time."""
+    held: dict[StoredFile, int] = {}
+    passing_bytes = 0
+    for export, indices in segments:
+        if not (blocks := list(indices)):
+            continue
+        memories = _block_memories(export)
+        rows = min(run_rows(export), DEFAULT_MAX_BATCH) if export.signature.batches else 1
+        for block in blocks:
+            file, memory = memories[block]
+            held[file] = memory.held_bytes
+            passing_bytes = max(passing_bytes, memory.load_bytes - memory.held_bytes + rows * memory.row_bytes)
+    return sum(held.values()) + passing_bytes
+
+
+def _block_memories(export: Export) -> list[tuple[StoredFile, SessionMemory]]:
+    """A block that was stored without an estimate gets its file's share of the whole model's."""
+    whole = export.memory or SessionMemory(export.memory_bytes, export.whole.size_bytes, 0)
+    if not export.borders:
+        return [(export.whole, whole)]
+
+    def share(file: StoredFile) -> SessionMemory:
+        fraction = file.size_bytes / max(1, export.whole.size_bytes)
+        return SessionMemory(int(fraction * whole.load_bytes), int(fraction * whole.held_bytes), whole.row_bytes)
+
+    return [(export.blocks[name], each.memory or share(export.blocks[name])) for name, each in export.borders.items()]

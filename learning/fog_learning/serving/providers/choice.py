@@ -147,6 +147,7 @@ class AcceleratedGraph:
         enqueue: Callable[[AcceleratedGraph], None],
     ) -> None:
         self._cpu_graph = cpu_graph
+        self.metadata = getattr(cpu_graph, "metadata", None)
         self._source = source
         self._providers = providers
         self._enqueue = enqueue

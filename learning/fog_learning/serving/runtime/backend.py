@@ -7,20 +7,35 @@ batch. These backends have no data set, and know a model only through the files 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
-from fog_common.files.store import FileStore
+from fog_common.files.store import BadFile, FileStore, load_file, stored_file
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_learning.serving.inference.session import ModelSession, Runnable
+from fog_learning.models.pretrained.frozen_graph import WRONG_PARTS, complete_graph
+from fog_learning.serving.inference.session import ModelSession, Runnable, Terminable
 from fog_learning.serving.providers.choice import ProviderSelector
 from fog_learning.serving.providers.process import ProviderLimits, ProviderProcess
+
+BlockOpener = Callable[[Export, bytes | None], Runnable]
+"""It takes a file's description, and its content unless it is in the store."""
+
+
+def read_model(store: FileStore, export: Export) -> bytes:
+    """Return the ONNX file `export.whole`, from the store or from its parts there. Raises BadFile if it is damaged."""
+    if not export.parts:
+        return load_file(store, export.whole)
+    content = complete_graph(load_file(store, export.parts.base), load_file(store, export.parts.head))
+    if stored_file(content) != export.whole:
+        raise BadFile(WRONG_PARTS)
+    return content
 
 
 class SessionBackend(BackendDefaults, ABC):
@@ -51,10 +66,10 @@ class SessionBackend(BackendDefaults, ABC):
         self.providers = ProviderSelector(
             providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits)
         )
-        self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
+        self.graphs: WeakValueDictionary[tuple[tuple[StoredFile, ...], Signature], Runnable] = WeakValueDictionary()
         """The graphs of the blocks (consecutive parts of a model) that some session holds, for others to share."""
         self.opened_versions: list[int] = []
-        """The version of each full model that this backend has tried to load, in order."""
+        """The version of each model or segment that this backend has tried to load, in order."""
         self.sessions: WeakValueDictionary[int, ModelSession] = WeakValueDictionary()
         """The sessions of the full models that are loaded now, by version."""
         self._functions = {op.name: resolve_function(op.function) for op in method_of(job).ops if op.engine == "onnx"}
@@ -76,12 +91,19 @@ class SessionBackend(BackendDefaults, ABC):
         broken or contradicts the signature.
         """
 
-    def open_on_base(self, store: FileStore, export: Export) -> Runnable | None:
-        """Load a model as a head on the process's session of its frozen base, or return None if that cannot be done.
+    def open_stored(self, store: FileStore, export: Export, run_bytes: int) -> Runnable:
+        """Load a stored file. Raises BadFile if it is damaged, and otherwise as `open` does."""
+        return self.open(read_model(store, export), export, run_bytes)
 
-        Raises BadFile if one of its parts is damaged, and otherwise as `open` does.
+    def block_opener(self, store: FileStore, memory_bytes: int, run_bytes: int) -> BlockOpener:
+        """Return what loads the blocks of one segment, which share the memory for their runs.
+
+        They may use `memory_bytes` and `run_bytes` together. With a `memory_bytes` of 0, nothing is kept between runs.
         """
-        return None
+        return lambda export, content: self.open(content or read_model(store, export), export, run_bytes)
+
+    def run_options(self) -> Terminable:
+        return SimpleNamespace(terminate=False)
 
     def built_providers(self) -> list[str]:
         """Return the accelerators that the runtime was built with."""

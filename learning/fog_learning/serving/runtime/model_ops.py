@@ -1,6 +1,6 @@
 """Loads and runs a full (unsplit) model for a worker that serves it.
 
-`load`, `infer`, `decode`, `interrupt` and `shadow` are ops: computations that a serving task requests by name, as
+`load`, `infer`, `interrupt` and `shadow` are ops: computations that a serving task requests by name, as
 declared in `fog_learning.serving.inference.op_table`. An op gets the task's message as `inputs["argument"]`, and
 returns outputs and metrics. The output `result` is its reply to the task. The ops work with any runtime.
 
@@ -10,10 +10,10 @@ A feed is the input arrays of one run by name, with one row for each example.
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, pairwise
 from math import prod
 from statistics import fmean
 from typing import Any, Final
@@ -22,31 +22,27 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from fog_common.files.store import BadFile, FileStore, load_file, stored_file
+from fog_common.files.store import BadFile
 from fog_common.system.headroom import memory_shortage
 from fog_common.system.heap import return_freed_memory
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
-from fog_common.wire.serving.deployment import Export, Release, Signature
+from fog_common.wire.serving.deployment import Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import Framing
-from fog_learning.data.tokens import TextTokenizer
-from fog_learning.models.pretrained.frozen_graph import WRONG_PARTS, complete_graph
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.box_agreement import box_agreement
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.held_inputs import held_inputs
-from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
-from fog_learning.serving.inference.media import media_rows
-from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors, RunResult
+from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensors, RunResult
 from fog_learning.serving.inference.op_table import REUSED_METRIC, ShadowRequest, ShadowResult
 from fog_learning.serving.inference.photo_answers import Box, pack_boxes
 from fog_learning.serving.inference.session import BadRun, Feed, MediaFeed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import GraphSource
-from fog_learning.serving.runtime.backend import SessionBackend
+from fog_learning.serving.runtime.backend import SessionBackend, read_model
 
 ANSWER_COPIES: Final = 4
 """The copies of an answer's tensors on its way to the client."""
@@ -69,60 +65,46 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     which is stored as `export.whole`. `params` limits the rows (`max_batch`) and the memory (`run_bytes`) of one run.
     The result is an error message, or an empty string on success.
     """
+    with loading_alone():
+        return _load(backend, inputs, params)
+
+
+@contextmanager
+def loading_alone() -> Iterator[None]:
     with _loading:
         return_freed_memory()
-        result = _load(backend, inputs, params)
+        yield
         return_freed_memory()
-    return result
 
 
 def _load(backend: SessionBackend, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     release: Release = inputs["argument"]
     error_prefix = "the file does not load: "
     source = GraphSource(
-        partial(_read_model, inputs["files"], release.export),
+        partial(read_model, inputs["files"], release.export),
         release.export,
         int(params["max_batch"]),
         scale_feed(release),  # the node's own normalisation as extra inputs, if the model takes it
     )
     backend.opened_versions.append(release.version)
     try:
-        graph = backend.open_on_base(inputs["files"], release.export) or backend.open(
-            source.read(), release.export, int(params["run_bytes"])
-        )
-        text = release.export.signature.text
-        tokenizer = None
-        if text and hasattr(graph, "metadata"):
-            tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
-        review = InputReview(graph.metadata(TRAINING_TABLE_KEY), release) if hasattr(graph, "metadata") else None
+        graph = backend.open_stored(inputs["files"], release.export, int(params["run_bytes"]))
         # Move the graph to an accelerator (execution provider) if one suits it, and record which version uses it.
         graph = backend.providers.register_version(backend.providers.accelerate(graph, source), release.version)
         error_prefix = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
-        session.tokenizer = tokenizer
-        session.review = review
+        session.read_metadata(graph)
         backend.sessions[release.version] = session
-    except BadFile as error:
-        return {"result": describe_load_error(error)}, {}
     except Exception as error:
-        return {"result": error_prefix + describe_load_error(error)}, {}
+        return {"result": describe_load_error(error, error_prefix)}, {}
     return {"session": session, "result": ""}, {}
 
 
-def _read_model(store: FileStore, export: Export) -> bytes:
-    """Return the ONNX file `export.whole`, from the store or from its parts there. Raises BadFile if it is damaged."""
-    if not export.parts:
-        return load_file(store, export.whole)
-    content = complete_graph(load_file(store, export.parts.base), load_file(store, export.parts.head))
-    if stored_file(content) != export.whole:
-        raise BadFile(WRONG_PARTS)
-    return content
-
-
-def describe_load_error(error: Exception) -> str:
+def describe_load_error(error: Exception, prefix: str) -> str:
     """Return a one-line message for the user. It may quote the self-test's synthetic inputs."""
     cause = (error.__cause__ or error) if isinstance(error, BadRun) else error
-    return printable(" ".join(str(cause).split()) or type(error).__name__, 400)
+    text = printable(" ".join(str(cause).split()) or type(error).__name__, 400)
+    return text if isinstance(error, BadFile) else prefix + text
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
@@ -148,6 +130,18 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
 
 def run_requests(session: ModelSession, requests: Sequence[InferTensors], options: Terminable) -> list[RunResult]:
     """Return the outputs or the refusal for each request. The requests must already have been validated."""
+    feeds, refusals = make_feeds(session, requests, options)
+    outputs = run_batched(session, feeds, options) or [run_single(session, feed, options) for feed in feeds]
+    results = list(map(session.finish, feeds, outputs))
+    for index, refusal in refusals.items():
+        results.insert(index, refusal)
+    return results
+
+
+def make_feeds(
+    session: ModelSession, requests: Sequence[InferTensors], options: Terminable
+) -> tuple[list[Feed], dict[int, InferRefusal]]:
+    """Return the feeds of the requests that can be decoded, and the refusals of the others by index."""
     feeds = []
     refusals = {}
     text_bytes = 0
@@ -162,27 +156,28 @@ def run_requests(session: ModelSession, requests: Sequence[InferTensors], option
             feeds.append(session.make_feed(request, options))
         except DataError as error:
             refusals[index] = InferRefusal("bad_input", str(error))
-    outputs = _run_batched(session, feeds, options) or [_run_single(session, feed, options) for feed in feeds]
-    results = list(map(session.finish, feeds, outputs))
-    for index, refusal in refusals.items():
-        results.insert(index, refusal)
-    return results
+    return feeds, refusals
 
 
-def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:
+def joined_feed(session: ModelSession, feeds: Sequence[Feed]) -> Feed:
+    """Return the feeds as one batch. Raises ValueError if they do not go together."""
+    if len({bool(detector_framings(session, feed)) for feed in feeds}) > 1:
+        raise ValueError("a detector answers photos and tensors differently")
+    return feeds[0] if len(feeds) == 1 else {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
+
+
+def run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:
     """Run the feeds as one batch. Return an empty list if there are fewer than two, or if one makes the batch fail."""
-    framings_by_feed = [_detector_framings(session, feed) for feed in feeds]
-    mixes_photos_and_tensors = any(framings_by_feed) and not all(framings_by_feed)
-    if len(feeds) > 1 and not mixes_photos_and_tensors:
+    if len(feeds) > 1:
         with suppress(Exception):
-            batch_feed = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
+            batch_feed = joined_feed(session, feeds)
             first_input = session.signature.inputs[0].name
             row_ranges = pairwise(accumulate((len(feed[first_input]) for feed in feeds), initial=0))
-            if framings := [*chain.from_iterable(framings_by_feed)]:
+            if framings := [framing for feed in feeds for framing in detector_framings(session, feed)]:
                 photos = session.find_boxes(batch_feed, framings, options)
                 return [pack_boxes(photos[first:end]) for first, end in row_ranges]
             outputs = session.run(batch_feed, options)
-            if not _feed_problem(session.signature, batch_feed):
+            if not feed_problem(session.signature, batch_feed):
                 return [
                     _output_tensors(session.signature, [output[first:end] for output in outputs])
                     for first, end in row_ranges
@@ -190,22 +185,9 @@ def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) 
     return []
 
 
-def _detector_framings(session: ModelSession, feed: Feed) -> Sequence[Framing]:
+def detector_framings(session: ModelSession, feed: Feed) -> Sequence[Framing]:
     """Return the framings of photos that are answered with boxes, and none for any other feed."""
     return feed.framings if session.signature.detector and isinstance(feed, MediaFeed) else ()
-
-
-def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Decode each request's image files into pixels, for a model that is split into parts."""
-    signature, requests = inputs["argument"]
-
-    def pixels(tensor: InferTensor) -> InferTensors | InferRefusal:
-        try:
-            return (array_tensor(signature.inputs[0], media_rows(tensor, signature, None)),)
-        except DataError as error:
-            return InferRefusal("bad_input", str(error))
-
-    return {"result": [pixels(request[0]) for request in requests]}, {}
 
 
 def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
@@ -214,13 +196,13 @@ def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], par
     return {"result": None}, {}
 
 
-def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> InferTensors | InferRefusal:
+def run_single(session: ModelSession, feed: Feed, options: Terminable) -> InferTensors | InferRefusal:
     """Run one request, and return its outputs or a refusal.
 
     The input values are checked after the run. The check releases the GIL, and before the run it would have to wait to
     get it back, because the server is then still busy with the previous answers.
     """
-    framings = _detector_framings(session, feed)
+    framings = detector_framings(session, feed)
     if not framings and (refusal := _refusal_for_memory(_expected_output_bytes(session.signature, feed))):
         return refusal
     result: InferTensors | InferRefusal
@@ -232,7 +214,7 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
         result = _refusal_for_memory(output_bytes) or _output_tensors(session.signature, outputs)
     except Exception as error:
         result = run_refusal(error)
-    if problem := _feed_problem(session.signature, feed):
+    if problem := feed_problem(session.signature, feed):
         return InferRefusal("bad_input", problem)
     return result
 
@@ -258,7 +240,7 @@ def _refusal_for_memory(output_bytes: int) -> InferRefusal | None:
     return None
 
 
-def _feed_problem(signature: Signature, feed: Feed) -> str | None:
+def feed_problem(signature: Signature, feed: Feed) -> str | None:
     """Describe the first input values that the signature forbids, or return None."""
     for name, array in feed.items():
         if problem := values_problem(signature, name, array):
@@ -325,11 +307,11 @@ def _try_answer(
         if request_problem(InferRequest(request.inputs), session.signature):
             return None, {}
         feed = session.make_feed(request.inputs)
-        if _feed_problem(session.signature, feed):
+        if feed_problem(session.signature, feed):
             return None, {}
         if as_boxes:
             row_count = len(feed[session.signature.inputs[0].name])
-            framings = _detector_framings(session, feed) or [WHOLE_INPUT] * row_count
+            framings = detector_framings(session, feed) or [WHOLE_INPUT] * row_count
             return session.find_boxes(feed, framings, min_score=request.min_score), feed
         names = [spec.name for spec in session.signature.outputs]
         output = session.run(feed)[names.index(ANOMALY_OUTPUT) if as_verdicts else 0]

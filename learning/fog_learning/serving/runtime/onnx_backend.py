@@ -5,18 +5,30 @@ The base class runs the inference, and moves graphs to an execution provider (an
 
 from __future__ import annotations
 
-from typing import Final
+import mmap
+import os
+from functools import cache
+from typing import Any, Final, TypeVar
 
 from fog_common.errors import OpError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import FileStore, load_file
 from fog_common.system.headroom import usable_bytes
-from fog_common.wire.serving.deployment import Export, Signature
+from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.data.requests.served_columns import shape_matches
+from fog_learning.models.pretrained.base_file import file_matches
+from fog_learning.models.pretrained.graph_parts import without_weights
+from fog_learning.models.pretrained.graph_screening import names_other_files
 from fog_learning.serving.inference.checks import has_varying_cost
-from fog_learning.serving.inference.onnx_sessions import CpuGraph, built_providers, runtime_session, session_options
-from fog_learning.serving.inference.session import Runnable
-from fog_learning.serving.runtime.backend import SessionBackend
+from fog_learning.serving.inference.onnx_sessions import (
+    CpuGraph,
+    built_providers,
+    run_options,
+    runtime_session,
+    session_options,
+)
+from fog_learning.serving.inference.session import Runnable, Terminable
+from fog_learning.serving.runtime.backend import BlockOpener, SessionBackend
 
 NOMINAL_FLOPS: Final = 1e9
 """The FLOP/s that the simulator assumes when it compares the speed of two model versions. Only the ratio matters."""
@@ -27,44 +39,85 @@ They speed up a small model, but double the memory of a batch.
 """
 MIN_RUN_BYTES: Final = 64_000_000
 """A session keeps its limit, so a moment of little free memory must not lower that any further."""
+_Buffer = TypeVar("_Buffer", bytes, memoryview)
 
 
 class OnnxBackend(SessionBackend):
     def built_providers(self) -> list[str]:
         return built_providers()
 
+    def run_options(self) -> Terminable:
+        return run_options()
+
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        """Load an ONNX file, and check its inputs against the signature in `export`, the file's description.
+        return self._load(content, export, self._options(export, run_bytes))
 
-        If the memory of an inference depends on more than its number of rows, as with dynamic axes, the session is
-        limited to the export's estimated memory plus `run_bytes`, or plus half of the worker's free memory if that is
-        less. The other half is for the requests, and for the copies of the outputs.
+    def open_stored(self, store: FileStore, export: Export, run_bytes: int) -> Runnable:
+        if not isinstance(store, FolderFileStore):
+            return super().open_stored(store, export, run_bytes)
+        if not export.parts:
+            content = _model_in_place(store, export.whole)
+            return self._load(content, export, self._options(export, run_bytes, str(store.folder.resolve())))
+        from fog_learning.serving.runtime.shared_base import shared_base, takes_only_features
 
-        `export.whole` is the stored file, whose size stands in for the FLOPs if those are unknown.
-        """
-        memory_limit = 0
-        if has_varying_cost(export.signature):
-            memory_limit = export.memory_bytes + min(run_bytes, max(MIN_RUN_BYTES, usable_bytes() // 2))
-        options = session_options(self._threads, memory_limit)
+        base, head = export.parts.base, load_file(store, export.parts.head)
+        if self._simulated or has_varying_cost(export.signature) or not takes_only_features(head):
+            return super().open_stored(store, export, run_bytes)
+        graph = shared_base(base, store.path(base.digest), self._threads).open_head(head, export.whole)
+        _check_inputs(graph.input_shapes(), export.signature)
+        return graph
+
+    def block_opener(self, store: FileStore, memory_bytes: int, run_bytes: int) -> BlockOpener:
+        @cache
+        def options() -> Any:
+            """The sessions that are opened with them share one arena. That of an earlier segment is then let go."""
+            folder = str(store.folder.resolve()) if isinstance(store, FolderFileStore) else os.devnull
+            made = session_options(self._threads, memory_bytes and memory_bytes + _run_limit(run_bytes), folder)
+            made.enable_cpu_mem_arena = made.enable_mem_pattern = False
+            return made
+
+        def open_block(export: Export, content: bytes | None) -> Runnable:
+            if content is None and isinstance(store, FolderFileStore):
+                return self._load(_model_in_place(store, export.whole), export, options())
+            return self._load(_self_contained(content or load_file(store, export.whole)), export, options())
+
+        return open_block
+
+    def _options(self, export: Export, run_bytes: int, folder: str = os.devnull) -> Any:
+        """The session gets a limit if the memory of a run depends on more than its rows, as with dynamic axes."""
+        memory_limit = export.memory_bytes + _run_limit(run_bytes) if has_varying_cost(export.signature) else 0
+        options = session_options(self._threads, memory_limit, folder)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
+        return options
+
+    def _load(self, content: bytes, export: Export, options: Any) -> Runnable:
+        """Open a session and check its inputs. The file's size stands in for its FLOPs if those are unknown."""
         simulated_seconds = (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None
         graph = CpuGraph(runtime_session(content, options=options), simulated_seconds)
         _check_inputs(graph.input_shapes(), export.signature)
         return graph
 
-    def open_on_base(self, store: FileStore, export: Export) -> Runnable | None:
-        parts = export.parts
-        if not parts or self._simulated or not isinstance(store, FolderFileStore) or has_varying_cost(export.signature):
-            return None
-        from fog_learning.serving.runtime.shared_base import shared_base, takes_only_features
 
-        head = load_file(store, parts.head)
-        if not takes_only_features(head):
-            return None
-        graph = shared_base(parts.base, store.path(parts.base.digest), self._threads).open_head(head, export.whole)
-        _check_inputs(graph.input_shapes(), export.signature)
-        return graph
+def _run_limit(run_bytes: int) -> int:
+    """A run gets at most half of the worker's free memory. The rest is for requests, and for copies of the outputs."""
+    return min(run_bytes, max(MIN_RUN_BYTES, usable_bytes() // 2))
+
+
+def _model_in_place(store: FolderFileStore, file: StoredFile) -> bytes:
+    """Return a model that names the places of its weights in the file, so that the runtime never holds them twice."""
+    path = store.path(file.digest)
+    if not file_matches(path, file):
+        load_file(store, file)  # it says what is wrong
+    with path.open("rb") as stream:
+        content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
+    return without_weights(_self_contained(content), path.name, 0)
+
+
+def _self_contained(model: _Buffer) -> _Buffer:
+    if names_other_files(memoryview(model)):
+        raise OpError("it has weights in other files, which a node does not read")
+    return model
 
 
 def _check_inputs(shapes: dict[str, list[int]], signature: Signature) -> None:
