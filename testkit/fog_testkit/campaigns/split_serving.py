@@ -234,7 +234,7 @@ class SplitServingRun(ServingRun):
         # The rollout policy. `canary` is the fraction of the nodes that try a new version first, and `min_agreement`
         # the fraction of its answers that must match those of the old one.
         policy = {
-            "canary": 0.5 if self._method["fallback"] else 0.0,
+            "canary": 0.5 if self._method["fallback"] or seed // 4 % 2 else 0.0,
             "min_requests": 8,
             "min_agreement": 0.0,
             "load_timeout_s": 90.0,

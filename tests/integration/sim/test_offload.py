@@ -235,8 +235,7 @@ def test_a_helper_that_may_not_or_cannot_gets_no_input(node, fields, text, forwa
 @pytest.mark.parametrize("fallback", [True, False])
 def test_a_rollout_compares_on_the_node_and_moves_the_helper(fallback):
     world = SplitWorld().split("input", CLOUD, kmeans(), fallback=fallback)
-    policy = {"min_requests": 5} if fallback else {"canary": 0.0}
-    world.request("rollout.start", job="s", model=world.add_export(kmeans(2.0)), policy=policy)
+    world.request("rollout.start", job="s", model=world.add_export(kmeans(2.0)), policy={"min_requests": 5})
     for _ in range(100):
         assert isinstance(world.infer("pi-1", ROWS), InferAnswer)
         world.wait(1.0)
@@ -245,12 +244,14 @@ def test_a_rollout_compares_on_the_node_and_moves_the_helper(fallback):
     assert phase == "done" and world.settle().cut().taken == THERE and answers_as_alone(world, kmeans(2.0))
 
 
-@pytest.mark.parametrize("fallback", [True, False])
-def test_the_gate_on_labels_needs_the_fallback(fallback):
+@pytest.mark.parametrize("room_bytes", [10**9, 1000])
+def test_the_gate_on_labels_needs_room_for_a_model_without_blocks(room_bytes):
     files = small_export()
     files = replace(files, export=replace(files.export, blocks={}, borders={}))
-    serving = SplitWorld().split("input", CLOUD, files, fallback=fallback).coordinator.core.job_table["s"].job.serving
-    with nullcontext() if fallback else pytest.raises(Refused, match="needs the whole model on each node"):
+    memory = SERVING_WORKER_BYTES + room_bytes
+    world = with_profile("pi-1", memory_bytes=memory, memory_free_bytes=memory).split("input", CLOUD, files)
+    serving = world.coordinator.core.job_table["s"].job.serving
+    with nullcontext() if room_bytes > 1000 else pytest.raises(Refused, match="lacks the memory"):
         check_label_gate(serving)
 
 

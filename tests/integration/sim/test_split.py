@@ -241,9 +241,7 @@ def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
     world = SplitWorld().split("c1", CLOUD, fallback=fallback)
     world.start_clients(clients=4, pause_s=0.1)
     new, policy = world.add_export(cnn(1)), {"min_requests": 10, "min_agreement": 0.0}
-    if not fallback:
-        assert "pass --canary 0%" in world.expect_refusal("rollout.start", job="s", model=new)
-    world.request("rollout.start", job="s", model=new, policy=policy if fallback else {"canary": 0.0})
+    world.request("rollout.start", job="s", model=new, policy=policy)
     world.wait_until(lambda: world.request("rollout.status", job="s")["phase"] == "done")
     world.wait(10.0)
     assert world.settle().servers()["pi-1"].version == 2 and world.take_wrong_replies() == []

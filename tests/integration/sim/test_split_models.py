@@ -84,7 +84,7 @@ def test_rows_that_the_entry_answers_by_fallback_are_counted():
 
 def test_a_node_too_small_for_the_model_gets_the_blocks_that_fit():
     world, export = SplitWorld(), cnn().export
-    memory = SERVING_WORKER_BYTES + 2 * blocks_memory_bytes(export, [0, 1]) + 1000
+    memory = SERVING_WORKER_BYTES + blocks_memory_bytes(export, [0, 1]) + 1000
     world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, memory_bytes=memory, memory_free_bytes=memory)
     world.nodes["pi-1"].port.link = SLOW  # with room it would compute all
     world.split("auto")

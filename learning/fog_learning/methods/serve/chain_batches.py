@@ -24,6 +24,7 @@ class ChainBatch(Struct, gc=False):
     """The outputs of the runs that have ended, by index."""
     refusal: InferRefusal | None = None
     """Why it has failed."""
+    is_finishing: bool = False
 
     @property
     def waiting(self) -> list[AdmittedRequest]:

@@ -172,7 +172,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         commands = self._dispatch(event, now)
-        return commands if self.batch or not self.open.batches else commands + self._continue_batches(now)
+        return commands + self._continue_batches(now) if self.open.batches else commands
 
     def _dispatch(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -187,6 +187,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 return self._on_forwarded_answer(sender, answer, now)
             case OpCompleted(("chain",)):
                 return self._on_computed(event.result, now)
+            case OpCompleted(("finish", int(number))) | OpFailed(("finish", int(number))):
+                return self._on_finished(number, event.result if isinstance(event, OpCompleted) else [], now)
             case OpFailed(("chain",), reason):
                 return self._on_computed(InferRefusal("failed", reason), now)
             case Delivered(sender, ChainResult(batch_id, run)):
@@ -332,22 +334,39 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return [self._chain_op("begin", batch, inputs, max(1.0, route.flops) * rows, looks), *timing_ops]
 
     def _continue_batches(self, now: float) -> list[Command]:
-        """End the batches that have failed. Then finish one whose runs are all back, or compute the next run of one."""
-        commands = []
-        for batch in [batch for batch in self.open.batches.values() if batch.refusal]:
-            commands += self._end_failed(batch, now) + self._report_if_drained(batch.route, now)
-        for batch in sorted(self.open.batches.values(), key=lambda batch: not batch.is_complete):
-            if batch.decoded is None or not batch.waiting:
+        """End the batches that have failed, finish those whose runs are all back, and compute the next run of one."""
+        commands: list[Command] = []
+        for batch in list(self.open.batches.values()):
+            if batch.number not in self.open.batches or batch.number == self.computing or not batch.decoded:
                 continue
-            if batch.is_complete:
-                outputs = [batch.results[index] for index in range(len(batch.results))]
-                flops = float(sum(output.size_bytes for output in outputs))
-                return [*commands, self._chain_op("finish", batch, (batch.decoded, outputs), flops)]
             runs = batch.decoded.runs[len(batch.local_runs) : len(batch.local_runs) + 1]
-            if runs and not (batch.route.chain.hops and self._is_saturated(batch.route)):
-                flops = batch.route.flops * prod(runs[0][0].shape[:1])
-                return [*commands, self._chain_op("advance", batch, runs[0], flops)]
+            if batch.refusal:
+                commands += self._end_failed(batch, now)
+            elif batch.is_complete and not batch.is_finishing:
+                commands.append(self._finish_op(batch))
+            elif (
+                runs
+                and batch.waiting
+                and not self.batch
+                and not (batch.route.chain.hops and self._is_saturated(batch.route))
+            ):
+                commands.append(
+                    self._chain_op("advance", batch, runs[0], batch.route.flops * prod(runs[0][0].shape[:1]))
+                )
         return commands
+
+    def _finish_op(self, batch: ChainBatch) -> Command:
+        """It runs beside a later batch, so that no answer waits for that, unless a load or a shadow op is in the way."""
+        batch.is_finishing = True
+        outputs = [batch.results[index] for index in range(len(batch.results))]
+        return RunOpWithArgument(
+            "finish",
+            {"session": batch.route.session},
+            ("finish", batch.number),
+            {"flops": float(sum(output.size_bytes for output in outputs))},
+            argument=(batch.decoded, outputs),
+            concurrent=bool(self.batch) and not self.blocks.loading_version and self.next_shadow_at is not None,
+        )
 
     def _chain_op(self, op: str, batch: ChainBatch, argument: object, flops: float, looks: bool = False) -> Command:
         self.computing, self.batch = batch.number, batch.requests
@@ -437,10 +456,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
         is_preferred_chain = not split.reason and route.chain in split.chains[:1]
         return "last" if is_preferred_chain else "fallback"
 
-    def _on_computed(
-        self, result: StartedBatch | StageOutput | InferRefusal | list[RunResult], now: float
-    ) -> list[Command]:
-        """Go on with the batch for which the op `begin`, `advance` or `finish` has ended."""
+    def _on_computed(self, result: StartedBatch | StageOutput | InferRefusal, now: float) -> list[Command]:
+        """Go on with the batch for which the op `begin` or `advance` has ended."""
         commands = self._expire_if_due(now)
         batch, route, requests = self.open.batches.get(self.computing), self.route, self.batch
         assert route is not None
@@ -455,10 +472,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
             batch.decoded, result = result.batch, result.first
         if not batch.waiting:
             self.open.close(batch)
-        elif isinstance(result, list) and result:
-            commands += self._answer_batch(batch, result, now)
-        elif not isinstance(result, StageOutput) or result.failure:
-            batch.refusal = result if isinstance(result, InferRefusal) else _failure(result or StageOutput())
+        elif isinstance(result, InferRefusal) or result.failure:
+            batch.refusal = result if isinstance(result, InferRefusal) else _failure(result)
+            return commands + self._end_failed(batch, now)
         elif not (result.tensors and route.chain.hops):
             batch.results[len(batch.local_runs)] = result
             batch.local_runs.append(StageOutput())
@@ -503,7 +519,13 @@ class SplitEntryTask(EntryTask, kw_only=True):
             batch.results[sent.index] = replace(run, exits=(*batch.local_runs[sent.index].exits, *run.exits))
         return commands + self._report_if_drained(batch.route, now)
 
-    def _answer_batch(self, batch: ChainBatch, results: list[RunResult], now: float) -> list[Command]:
+    def _on_finished(self, number: int, results: list[RunResult], now: float) -> list[Command]:
+        commands = self._expire_if_due(now)
+        if (batch := self.open.batches.get(number)) is None:
+            return commands
+        if not results:
+            batch.refusal = InferRefusal("failed", "the model's outputs could not be made into an answer")
+            return commands
         self.open.close(batch)
         pairs = list(zip(batch.requests, results, strict=True))
         answered = [pair for pair in pairs if not (pair[0].refused or isinstance(pair[1], InferRefusal))]
@@ -514,17 +536,20 @@ class SplitEntryTask(EntryTask, kw_only=True):
         for admitted, result in answered:
             if isinstance(result, tuple) and self._is_frame(admitted):
                 self._keep_frame_answer(admitted, result)
-        return self._reply_to_computed(pairs, batch.started_at, now)
+        commands += self._reply_to_computed(pairs, batch.started_at, now)
+        return commands + self._report_if_drained(batch.route, now)
 
     def _end_failed(self, batch: ChainBatch, now: float) -> list[Command]:
         """Refuse a single request. Those of a larger batch try again, each by itself."""
+        commands = []
         if len(batch.requests) == 1 and batch.refusal:
             self.open.close(batch)
-            return self._reply_to_computed([(batch.requests[0], batch.refusal)], batch.started_at, now)
-        for admitted in batch.requests:
-            admitted.runs_alone = True
-        self._requeue([batch])
-        return []
+            commands = self._reply_to_computed([(batch.requests[0], batch.refusal)], batch.started_at, now)
+        else:
+            for admitted in batch.requests:
+                admitted.runs_alone = True
+            self._requeue([batch])
+        return commands + self._report_if_drained(batch.route, now)
 
     def _report_if_drained(self, route: ChainRoute, now: float) -> list[Command]:
         """Report to the coordinator at once if this chain has been replaced and its last batch has finished."""
