@@ -105,7 +105,7 @@ def test_stages_overlap_so_that_a_chain_answers_at_the_pace_of_the_slowest():
         world.wait(10.0)
         return sum(request.inputs[0].shape[0] for request, _ in world.replies) / 10
 
-    assert rows_per_second(clients=12) > 2.5 * rows_per_second(clients=1)
+    assert rows_per_second(clients=12) > 3 * rows_per_second(clients=1)
 
 
 @pytest.mark.parametrize(("count", "fault"), [(5, "power_loss"), (5, "kill_worker"), (4, "power_loss")])

@@ -14,7 +14,7 @@ computation). The ops `begin`, `advance` and `finish` take a batch along a chain
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import inf, prod
+from math import ceil, inf, prod
 from typing import Final
 
 from msgspec import field
@@ -73,6 +73,8 @@ RETRY_INTERVAL_S: Final = 2.0
 """The time between two polls of a helper that is not ready, and between two checks of an overdue batch."""
 MAX_PROBE_WAIT_S: Final = 1.0
 """How long a link probe waits for a moment with no batch in flight. After that, new batches wait for the probe."""
+MIN_BATCH_FLOPS: Final = 1e6
+"""Less work than this is not divided to keep the stages busy, because a message costs as much."""
 MAX_REPORTED_VERSIONS: Final = 8
 """How many loaded versions a report may list."""
 BYTE_INPUT_CHECK_EVERY: Final = 64
@@ -262,7 +264,12 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _max_rows(self, first_index: int) -> int:
         first = self.queue.waiting[first_index]
         route = self.routes.best[first.running_version.version]
-        return 1 if self._is_sent_whole(first, route) else min(self.plan.max_batch, route.max_rows)
+        if self._is_sent_whole(first, route):
+            return 1
+        # One batch of all rows would keep only one stage busy at a time.
+        rows = sum(each.rows for each in self.queue.waiting) + sum(each.rows for each in self.open.in_flight.values())
+        share = max(rows / len(route.chain.tasks), MIN_BATCH_FLOPS / max(1.0, route.flops))
+        return min(self.plan.max_batch, route.max_rows, ceil(share))
 
     @property
     def _max_batch(self) -> int:
