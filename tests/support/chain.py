@@ -2,17 +2,19 @@
 
 A model is cut into blocks of layers. The entry task takes requests and computes the first blocks, and helper tasks on
 other nodes compute the rest. The path of a request through these tasks is a chain. Here the ops (the tensor
-computations that a machine requests) run at once on a stand-in model, and each message waits until the test delivers
-it.
+computations that a machine requests) run at once, by default on a stand-in model, and each message waits until the test
+delivers it.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.files.store import MemoryFileStore
 from fog_common.runtime.machine import (
@@ -29,9 +31,11 @@ from fog_common.runtime.machine import (
     TimerFired,
 )
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond
-from fog_common.wire.serving.deployment import Deployment, Export, Release
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.deployment import Deployment, EarlyExit, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from fog_learning.core.backend import open_backend
+from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_testkit.campaigns.split_model import INPUT, StandinBlocks
@@ -69,17 +73,28 @@ def peer_of(task: str, incarnation: int = 1) -> Peer:
 class ManualChain:
     """Four started tasks, of which ENTRY, FIRST and LAST are ready to serve CHAIN, and SPARE is an idle helper.
 
-    `plan` holds further keys of the job's `method` section.
+    Without a `chain`, ENTRY runs the whole file. `contents` are the files of a real model, which then runs in ONNX Runtime. With `recodes`, each task is encoded and
+    decoded after every step, and so is each message. `plan` holds further keys of the job's `method` section.
     """
 
-    def __init__(self, export: Export = BLOCKS.export, chain: SegmentChain = CHAIN, **plan: Any) -> None:
+    def __init__(
+        self,
+        export: Export = BLOCKS.export,
+        chain: SegmentChain | None = CHAIN,
+        contents: Iterable[bytes] = (),
+        early_exits: Sequence[EarlyExit] = (),
+        scale: Scale | None = None,
+        streams: bool = False,
+        recodes: bool = False,
+        **plan: Any,
+    ) -> None:
         self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
-        self._export = export
-        self._chain = chain
+        self._release = Release(1, export, scale, exits=tuple(early_exits))
+        self._chain, self._streams, self._recodes = chain, streams, recodes
         self._fallback = plan.get("fallback", True)
-        self._backend = open_backend("standin", self._job, {}, 1)
+        self.backend = open_backend("onnx" if contents else "standin", self._job, {}, 1)
         self._files = MemoryFileStore()
-        for content in BLOCKS.contents:
+        for content in contents or BLOCKS.contents:
             self._files.put(content)
         self._sessions: dict[Any, Any] = {}
         self._timers: dict[str, float] = {}
@@ -90,7 +105,7 @@ class ManualChain:
         self.replies: dict[int, Any] = {}
         self.sent: list[Send] = []
         """All messages that have been sent so far."""
-        for task in (ENTRY, FIRST, LAST, SPARE):
+        for task in (ENTRY, FIRST, LAST, SPARE) if chain else (ENTRY,):
             self.start(task)
         self.deliver_all()
 
@@ -98,12 +113,13 @@ class ManualChain:
         """Start or restart a task, and deploy its blocks. With `fallback`, the entry can also compute all blocks."""
         method, plan = resolve_method(self._job)
         self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
-        chains = (self._chain,) if task in self._chain.tasks else ()
+        chains = (self._chain,) if self._chain and task in self._chain.tasks else ()
         if task == ENTRY and self._fallback:
             chains += (SegmentChain(ENTRY, 1),)
-        block_count = self._export.block_count
+        block_count = self._release.export.block_count
         blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, block_count)}))
-        release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
+        release = replace(self._release, split=NodeSplit(chains, blocks, blocks, streams=self._streams))
+        release = release if self._chain else replace(self._release, is_stored=True)
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
         self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))
 
@@ -117,14 +133,18 @@ class ManualChain:
                     case RunOpWithArgument():
                         pending_events.append(self._run(task, command))
                     case Send():
-                        self.pending_messages.append((task, command))
+                        self.pending_messages.append((task, replace(command, message=self._recoded(command.message))))
                         self.sent.append(command)
                     case Respond(request_id, reply):
                         assert request_id not in self.replies
                         self.replies[request_id] = reply
                     case SetTimer(at):
                         self._timers[task] = at
+            self.machines[task] = self._recoded(self.machines[task])
         return [send.message for _, send in self.pending_messages[first_new:]]
+
+    def _recoded(self, value: Any) -> Any:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=type(value)) if self._recodes else value
 
     def send_requests(self, *requests: InferRequest) -> list[int]:
         """Give requests to the entry, and return their keys in `replies`. All but the first share one batch."""
@@ -163,9 +183,25 @@ class ManualChain:
     def _run(self, task: str, run: RunOpWithArgument) -> OpCompleted:
         sessions = {name: self._sessions[ref] for name, ref in run.refs.items()}
         inputs = {"argument": run.argument, "files": self._files} | sessions
-        outputs = self._backend.run(run.op, task, inputs, run.numbers)[0]
+        outputs = self.backend.run(run.op, task, inputs, run.numbers)[0]
         refs = {}
         if "session" in outputs:
             refs["session"] = Handle(f"h{len(self._sessions)}")
             self._sessions[refs["session"]] = outputs["session"]
         return OpCompleted(run.tag, dict(refs), seconds=0.001, result=outputs.get("result"))
+
+
+def cut_evenly(files: ExportFiles, stages: int, **options: Any) -> ManualChain:
+    """Serve a real model in up to four stages, without a fallback."""
+    count = files.export.block_count
+    assert count >= stages
+    hops = tuple(
+        Hop(task, at * count // stages) for at, task in zip(range(1, stages), (FIRST, LAST, SPARE), strict=False)
+    )
+    options = {"cut": "auto", "fallback": False, **options}
+    return ManualChain(files.export, SegmentChain(ENTRY, 1, hops), files.contents.values(), **options)
+
+
+def served_whole(files: ExportFiles, **options: Any) -> ManualChain:
+    """Serve the whole file by an entry that knows nothing of blocks."""
+    return ManualChain(files.export, None, files.contents.values(), cut="none", **options)

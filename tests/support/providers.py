@@ -86,5 +86,5 @@ def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
     backend.providers.wait_until_idle()
     session = outputs["session"]
     if "segment" in kind:
-        return lambda: session.advance(ROWS).pending_rows
+        return lambda: next(iter(session.advance({"input": ROWS})[0].values()))
     return lambda: session.run({"input": ROWS})[0]

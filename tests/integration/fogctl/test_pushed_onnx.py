@@ -25,7 +25,7 @@ from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
 from fog_learning.serving.inference.session import ModelSession, feed_of
-from fog_learning.serving.runtime.model_ops import _run_single
+from fog_learning.serving.runtime.model_ops import run_single
 from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict
@@ -70,7 +70,7 @@ class Served:
     def infer(self, inputs, id="", deadline_s=0.0, version=0):
         assert request_problem(InferRequest(tuple(inputs)), self.signature) is None
         self.requests += 1
-        outputs = _run_single(self.session, feed_of(tuple(inputs)), self.session.begin_batch(self.requests))
+        outputs = run_single(self.session, feed_of(tuple(inputs)), self.session.begin_batch(self.requests))
         assert isinstance(outputs, tuple), outputs
         return "node", InferAnswer(outputs, 1)
 

@@ -35,8 +35,8 @@ from fog_learning.serving.inference.held_inputs import HeldInputs
 from fog_learning.serving.providers.choice import ProviderSelector
 from fog_learning.serving.providers.process import ProviderLimits
 from fog_learning.serving.runtime import base_providers, shared_base
+from fog_learning.serving.runtime.backend import read_model
 from fog_learning.serving.runtime.base_providers import accelerate_base
-from fog_learning.serving.runtime.model_ops import _read_model
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.sums import SumsBackend
@@ -347,9 +347,9 @@ def test_a_serving_node_builds_the_model_from_the_base_that_it_trained_with(home
     assert not release.mark_stored_files(lambda file: store.size(file.digest) is not None).is_stored
     store.put(files.contents[head.digest])
     assert release.mark_stored_files(lambda file: store.size(file.digest) is not None).is_stored
-    assert _read_model(store, files.export) == files.full_model_bytes
+    assert read_model(store, files.export) == files.full_model_bytes
     with pytest.raises(BadFile, match="do not make up the file"):
-        _read_model(store, replace(files.export, whole=head))
+        read_model(store, replace(files.export, whole=head))
 
 
 def test_the_export_answers_as_the_loaded_result_does(home, result):

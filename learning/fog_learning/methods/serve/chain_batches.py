@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from fog_learning.methods.serve.backlog import AdmittedRequest
 from fog_learning.methods.serve.chains import ChainRoute
-from fog_learning.serving.inference.messages import InferRefusal
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal
 from fog_learning.serving.inference.op_table import DecodedBatch
 from fog_learning.serving.inference.split_messages import StageOutput
 
@@ -22,9 +22,17 @@ class ChainBatch(Struct, gc=False):
     """The exits of the runs that have passed this node's blocks."""
     results: dict[int, StageOutput] = {}
     """The outputs of the runs that have ended, by index."""
+    result_bytes: int = 0
     refusal: InferRefusal | None = None
     """Why it has failed."""
     is_finishing: bool = False
+
+    def add_result(self, index: int, result: StageOutput) -> None:
+        """Twice an answer's size leaves room for the raw outputs of a detector, which are never sent."""
+        self.results[index] = result
+        self.result_bytes += result.size_bytes
+        if self.result_bytes > 2 * MAX_TENSOR_BYTES:
+            self.refusal = InferRefusal("too_large", "the outputs are too large; send fewer samples at a time")
 
     @property
     def waiting(self) -> list[AdmittedRequest]:

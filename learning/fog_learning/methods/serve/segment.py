@@ -186,7 +186,9 @@ class HelperTask(Machine, kw_only=True):
             flops = loaded.flops * prod(forwarded.inputs[0].shape[:1]) if is_cost_known else 0.0
             return self._enqueue(QueuedRun(position, loaded, forwarded, flops, tensor_bytes(forwarded.inputs)))
         run, signature = forwarded.run, export.signature
-        max_rows = min(self.plan.max_batch, run_rows(export)) if signature.batches else 0
+        max_rows = (
+            min(self.plan.max_batch, run_rows(export)) if signature.batches and not has_varying_cost(signature) else 0
+        )
         tensors = crossing_before(export, position.span.first)
         if not (export.borders and run.fits(tensors, self.plan.activations, max_rows)):
             return [_decline(position.entry, forwarded, f"has received rows from {sender} that do not fit")]

@@ -483,7 +483,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             batch.refusal = result if isinstance(result, InferRefusal) else _failure(result)
             return commands + self._end_failed(batch, now)
         elif not (result.tensors and route.chain.hops):
-            batch.results[len(batch.local_runs)] = result
+            batch.add_result(len(batch.local_runs), result)
             batch.local_runs.append(StageOutput())
         else:
             assert batch.decoded is not None
@@ -523,7 +523,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         elif not batch.waiting:
             self.open.close(batch)
         else:
-            batch.results[sent.index] = replace(run, exits=(*batch.local_runs[sent.index].exits, *run.exits))
+            batch.add_result(sent.index, replace(run, exits=(*batch.local_runs[sent.index].exits, *run.exits)))
         return commands + self._report_if_drained(batch.route, now)
 
     def _on_finished(self, number: int, results: list[RunResult], now: float) -> list[Command]:

@@ -93,8 +93,8 @@ class StageOutput(Struct, frozen=True, array_like=True, gc=False):
         return sum(each.has_exited.count(1) for each in self.exits)
 
     def fits(self, tensors: Sequence[CrossingTensor], activations: CutCodec, max_rows: int) -> bool:
-        """Whether it has these tensors, for at most `max_rows` rows unless that is 0."""
-        if len(self.tensors) != len(tensors):
+        """Whether it has these tensors, for 1 to `max_rows` rows unless that is 0."""
+        if len(self.tensors) != len(tensors) or (max_rows and not any(tensor.data for tensor in self.tensors)):
             return False
         pairs = list(zip(self.tensors, tensors, strict=True))
         return sum(

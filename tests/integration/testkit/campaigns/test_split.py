@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
+import numpy as np
 import pytest
 
 from fog_coordinator.serving import segment_nodes
 from fog_coordinator.serving.split_choice import CutChooser
 from fog_learning.methods.serve.block_loader import BlockLoader
 from fog_learning.methods.serve.chains import RouteTable
-from fog_learning.serving.inference.split_messages import ROW_PENDING, RowOutcomes
+from fog_learning.serving.runtime import block_ops
 from fog_sim.faults import Fault, Schedule
 from fog_testkit.campaigns import chaos, serving, split_serving
 from support.few import tiered_cases
 
 
-def in_the_order_of_ending(local: RowOutcomes, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
-    return RowOutcomes(local.statuses.replace(bytes([ROW_PENDING]), b"") + later.statuses, local.scores + later.scores)
+def in_the_order_of_ending(outputs: list[str], last: dict[str, Any], exits: list[Any]) -> list[Any]:
+    return [np.concatenate([*(scores for _, scores in exits), *last.values()])]
 
 
 CUT_OFF = Schedule([Fault(8.0, "black_hole", node, 20.0) for node in split_serving.HELPERS])
 DEFECTS: dict[str, tuple[int, Schedule, Callable[[pytest.MonkeyPatch], None]]] = {
-    "a wrong answer": (6, Schedule(), lambda patch: patch.setattr(RowOutcomes, "merge", in_the_order_of_ending)),
+    "a wrong answer": (
+        6,
+        Schedule(),
+        lambda patch: patch.setattr(block_ops, "with_exited_rows", in_the_order_of_ending),
+    ),
     "against its policy": (5, Schedule(), lambda patch: patch.setattr(segment_nodes, "request_refusal", lambda *_: "")),
     "an error without a cause": (8, CUT_OFF, lambda patch: patch.setattr(RouteTable, "timeout_s", lambda *_: 100.0)),
     "has loaded": (3, Schedule(), lambda patch: patch.setattr(BlockLoader, "_drop_unneeded", lambda *_: None)),

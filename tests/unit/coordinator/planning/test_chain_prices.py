@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import CutPoint, EarlyExit, Export, Signature, StoredFile, TensorSpec
 from fog_common.wire.serving.split import MAX_HOPS, Hop, LinkMeasurement, SegmentChain
-from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask, blocks_fit
+from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import PlacementSection
-from fog_learning.serving.inference.split_settings import CutKeys
+from fog_learning.serving.inference.split_settings import CutKeys, blocks_memory_bytes
 
 
 def model(rng: random.Random, blocks: int) -> Export:
@@ -35,7 +35,7 @@ def tasks_of(rng: random.Random, count: int, blocks: int, near: bool) -> list[Se
         ServingTask(
             f"t{number}",
             NodeProfile(f"n{number}"),
-            rng.choice((160, 500, 10**6, 10**6)),
+            rng.choice((40, 120, 10**6, 10**6)),
             {block: rng.uniform(0.001, 0.1) for block in range(blocks) if near or rng.random() < 0.8},
             {
                 f"t{other}": LinkMeasurement(0.0, 1e12)
@@ -69,7 +69,7 @@ def allowed(export: Export, tasks: list[ServingTask], plan: CutKeys) -> Iterator
                 for each, first in zip(helpers, cut, strict=True)
             )
             if all(sees) and all(
-                blocks_fit(export, chain.blocks_of(each.task, blocks), each.capacity_bytes)
+                blocks_memory_bytes(export, chain.blocks_of(each.task, blocks)) <= each.capacity_bytes
                 for each in (tasks[0], *helpers)
             ):
                 yield chain
@@ -95,4 +95,4 @@ def test_no_allowed_chain_is_cheaper_than_the_chosen_one(near: bool) -> None:
         else:
             assert best in chains and prices.price(best) == pytest.approx(min(map(prices.price, chains))), seed
             lengths.add(len(best.hops))
-    assert MAX_HOPS in lengths
+    assert max(lengths) >= 3

@@ -10,19 +10,19 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from fog_common.files.store import MemoryFileStore
 from fog_common.wire.serving.deployment import EarlyExit, Release
-from fog_common.wire.serving.split import MAX_HOPS
 from fog_learning.core.backend import open_backend
 from fog_learning.models import MODELS
 from fog_learning.serving.export.files import ExportFiles, build_export_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.result import build_result_model
-from fog_learning.serving.inference.op_table import AdvanceResult
+from fog_learning.serving.inference.messages import InferTensor
 from fog_learning.serving.inference.scores import confidence
-from fog_learning.serving.inference.split_messages import ROW_COMPLETED, ROW_EXITED_EARLY, PackedRows, RowOutcomes
+from fog_learning.serving.inference.split_messages import StageOutput
 from fog_learning.validation.job_reader import job_from
 from support.exported import small_export, small_result
 from support.serving import serving_job
@@ -40,33 +40,35 @@ class Chains:
             self._files.put(content)
         self._backend = open_backend("onnx", job_from(serving_job()), {}, 1)
         self._full_session = self._session(0, self.blocks)  # it keeps the graphs open
-        self._known: dict[tuple[int, int, PackedRows], AdvanceResult] = {}
+        self._known: dict[tuple[int, int, StageOutput], StageOutput] = {}
         self.sent_bytes = 0
 
     def cuts(self) -> list[tuple[int, ...]]:
-        return [cut for hops in range(MAX_HOPS + 1) for cut in combinations(range(self.blocks), hops)]
+        return [cut for hops in range(4) for cut in combinations(range(self.blocks), hops)]
 
-    def answer(self, rows: Any, cut: tuple[int, ...]) -> tuple[bytes, Any]:
-        """Return the status and the scores of each row."""
-        packed, outcomes, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowOutcomes(), 0
-        for first, end in pairwise((0, *cut, self.blocks)):
-            if packed.count:
-                advance = self._advance(first, end, packed)
-                packed, outcomes = advance.pending_rows, outcomes.merge(advance.outcomes, 4 * 3)
-                self.sent_bytes += len(packed.data)
-        return outcomes.statuses, np.frombuffer(outcomes.scores, np.float32).reshape(len(rows), -1)
+    def answer(self, rows: Any, cut: tuple[int, ...]) -> tuple[int, Any]:
+        """Return how many rows have exited early, and the scores of all."""
+        entry_blocks, *segments = pairwise((0, *cut, self.blocks))
+        entry = self._session(*entry_blocks)
+        started = self._run("begin", entry, [(InferTensor("input", "FP32", rows.shape, rows.tobytes()),)])
+        run, self.sent_bytes = started.first, 0
+        for first, end in segments:
+            if (sent := StageOutput(run.tensors)).tensors:
+                self.sent_bytes += sent.size_bytes
+                if (first, end, sent) not in self._known:
+                    self._known[first, end, sent] = self._run("advance", self._session(first, end), sent)
+                later = self._known[first, end, sent]
+                run = replace(later, exits=run.exits + later.exits)
+        assert run.is_result_of(len(rows), self._release.export)
+        ((scores,),) = self._run("finish", entry, (started.batch, [run]))
+        return run.exited_rows, np.frombuffer(scores.data, np.float32).reshape(scores.shape)
 
-    def _advance(self, first: int, end: int, rows: PackedRows) -> AdvanceResult:
-        if (first, end, rows) not in self._known:
-            inputs, numbers = (
-                {"session": self._session(first, end), "argument": [[rows]]},
-                {"batch": 1, "activations": self._activations},
-            )
-            (self._known[first, end, rows],) = self._backend.run("advance", "t", inputs, numbers)[0]["result"]
-        return self._known[first, end, rows]
+    def _run(self, op: str, session: Any, argument: Any) -> Any:
+        numbers = {"batch": 1, "activations": self._activations}
+        return self._backend.run(op, "t", {"session": session, "argument": argument}, numbers)[0]["result"]
 
     def _session(self, first: int, end: int) -> Any:
-        numbers = {"first": first, "end": end, "max_batch": 8}
+        numbers = {"first": first, "end": end, "max_batch": 64, "run_bytes": 1 << 28}
         outputs, _ = self._backend.run("load_blocks", "t", {"argument": self._release, "files": self._files}, numbers)
         assert not outputs["result"]
         return outputs["session"]
@@ -140,10 +142,7 @@ def test_a_row_leaves_at_its_first_confident_exit_wherever_the_model_is_cut():
     expected = np.where(first[:, None], heads["c1"], np.where(second[:, None], heads["c2"], value))
     chains = Chains(files, exits)
     for cut in chains.cuts():
-        ends, scores = chains.answer(rows, cut)
-        assert (
-            list(ends) == np.where(first | second, ROW_EXITED_EARLY, ROW_COMPLETED).tolist()
-            and np.abs(scores - expected).max() <= 1e-6
-        ), cut
+        exited_rows, scores = chains.answer(rows, cut)
+        assert exited_rows == (first | second).sum() and np.abs(scores - expected).max() <= 1e-6, cut
     chains.answer(rows, (1,))
     assert chains.sent_bytes == (~first).sum() * 16 * 6 * 6 * 4

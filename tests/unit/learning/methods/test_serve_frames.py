@@ -21,8 +21,8 @@ from fog_learning.serving.inference.split_messages import (
     ForwardedAnswer,
     ForwardedRequest,
     ForwardedRows,
-    PackedRows,
-    RowOutcomes,
+    PackedTensor,
+    StageOutput,
 )
 from support.chain import BLOCKS, ENTRY, FIRST, SPARE, ManualChain, rows_request
 from support.pretrained import encode_image
@@ -115,7 +115,7 @@ def test_the_entry_answers_by_itself_if_the_outputs_do_not_fit(outputs):
 def test_only_the_chains_helper_can_answer_and_its_refusal_is_made_printable():
     chain, request_id, sent = request_in_flight()
     chain.step(ENTRY, Delivered(SPARE, ForwardedAnswer(sent.batch_id, (SCORES,))))
-    chain.step(ENTRY, Delivered(FIRST, ChainResult(sent.batch_id, RowOutcomes())))
+    chain.step(ENTRY, Delivered(FIRST, ChainResult(sent.batch_id, StageOutput())))
     assert not chain.replies
     chain.step(ENTRY, Delivered(FIRST, ForwardedAnswer(sent.batch_id, refusal=InferRefusal("failed", "no\x1b[2J"))))
     assert chain.replies[request_id].reason == "failed" and "\x1b" not in chain.replies[request_id].detail
@@ -129,7 +129,7 @@ def test_the_helper_declines_what_the_model_does_not_take():
         (ENTRY, replace(sent, inputs=())),
         (ENTRY, replace(sent, inputs=(replace(rows, shape=(1 << 40, 64)),))),
         (ENTRY, replace(sent, is_frame=True)),
-        (ENTRY, ForwardedRows(sent.chain_key, 1, PackedRows(2, "plain", rows.data))),
+        (ENTRY, ForwardedRows(sent.chain_key, 1, StageOutput((PackedTensor(rows.shape, "plain", rows.data),)))),
     ):
         assert [type(reply) for reply in chain.step(FIRST, Delivered(sender, message))] == [BatchDeclined]
     assert [type(reply) for reply in chain.step(FIRST, Delivered(ENTRY, sent))] == [ForwardedAnswer]

@@ -5,6 +5,7 @@ too large.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import prod
 from typing import Any
 
 import pytest
@@ -14,27 +15,47 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered
 from fog_common.runtime.serving_events import Deployed
-from fog_common.wire.serving.deployment import Deployment, Release
+from fog_common.wire.serving.deployment import Deployment, Release, SessionMemory
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
-from fog_learning.methods.serve import chains, segment, split_entry
-from fog_learning.serving.inference.messages import InferRefusal
+from fog_learning.methods.serve import chain_batches
+from fog_learning.serving.inference import split_messages, split_settings
 from fog_learning.serving.inference.split_messages import (
     MAX_BATCHES_IN_FLIGHT,
-    ROW_COMPLETED,
     BatchDeclined,
     ChainResult,
+    ExitedRows,
     ForwardedRows,
     LinkPing,
     LinkPong,
-    PackedRows,
-    RowOutcomes,
+    PackedTensor,
+    StageOutput,
 )
+from fog_learning.serving.runtime import block_ops
 from support.chain import BLOCKS, CHAIN, ENTRY, FIRST, LAST, SPARE, ManualChain, is_correct_answer, rows_request
 from support.few import example_count
 
 REQUEST = rows_request(rows=2)
 OPERATOR = "ann~1"
-ZEROS = RowOutcomes(bytes([ROW_COMPLETED] * 2), bytes(24))
+
+
+def plain(*shape: int) -> tuple[PackedTensor]:
+    return (PackedTensor(shape, "plain", bytes(4 * prod(shape))),)
+
+
+ZEROS = StageOutput(plain(2, 3))
+MALFORMED = {
+    "none": StageOutput(),
+    "few": StageOutput(plain(1, 3)),
+    "wide": StageOutput(plain(2, 4)),
+    "twice": StageOutput(2 * plain(2, 3)),
+    "short": StageOutput((PackedTensor((2, 3), "plain", bytes(23)),)),
+    "rounded": StageOutput((PackedTensor((2, 3), "float16", bytes(12)),)),
+    "open": StageOutput((), (ExitedRows(b"\1\0", bytes(12)),)),
+    "short exit": StageOutput((), (ExitedRows(b"\1\1", bytes(23)),)),
+    "exit of few": StageOutput(plain(1, 3), (ExitedRows(b"\1", bytes(12)),)),
+    "unknown exit": StageOutput(plain(1, 3), (ExitedRows(b"\1\11", bytes(12)),)),
+    "exited and computed": StageOutput(plain(2, 3), (ExitedRows(b"\1\1", bytes(24)),)),
+}
 
 
 def batch_in_flight(**plan: Any) -> tuple[ManualChain, int, ForwardedRows]:
@@ -59,22 +80,12 @@ def test_only_the_segments_of_its_chain_can_complete_a_batch(sender: str) -> Non
     assert is_correct_answer(REQUEST, chain.replies[request_id])
 
 
-@pytest.mark.parametrize(
-    "ended",
-    [
-        RowOutcomes(),
-        RowOutcomes(b"\2", bytes(12)),
-        RowOutcomes(b"\2\0", bytes(12)),
-        RowOutcomes(b"\2\2", bytes(23)),
-        RowOutcomes(b"\2\11", bytes(24)),
-    ],
-    ids=["none", "few", "open", "short", "unknown"],
-)
+@pytest.mark.parametrize("ended", MALFORMED)
 @pytest.mark.parametrize("fallback", [True, False])
-def test_a_request_is_still_answered_after_a_malformed_chain_result(ended: RowOutcomes, fallback: bool) -> None:
+def test_a_request_is_still_answered_after_a_malformed_chain_result(ended: str, fallback: bool) -> None:
     chain, request_id, forwarded = batch_in_flight(fallback=fallback)
     chain.pending_messages.clear()
-    chain.step(ENTRY, Delivered(LAST, ChainResult(forwarded.batch_id, ended)))
+    chain.step(ENTRY, Delivered(LAST, ChainResult(forwarded.batch_id, MALFORMED[ended])))
     assert (request_id in chain.replies) == fallback
     chain.wait(1.0)
     assert is_correct_answer(REQUEST, chain.replies[request_id])
@@ -106,14 +117,21 @@ def test_segments_can_neither_send_nor_receive_inference_requests() -> None:
     assert chain.step(ENTRY, Delivered(OPERATOR, REQUEST))
 
 
+def with_tensor(forwarded: ForwardedRows, **changes: Any) -> tuple[str, ForwardedRows]:
+    return ENTRY, replace(forwarded, run=StageOutput((replace(forwarded.run.tensors[0], **changes),)))
+
+
 FORGERIES: dict[str, Callable[[ForwardedRows], tuple[str, ForwardedRows]]] = {
     "of another entry": lambda forwarded: ("entry-other", forwarded),
     "of a later segment": lambda forwarded: (LAST, forwarded),
     "another chain": lambda forwarded: (ENTRY, replace(forwarded, chain_key=7)),
-    "no rows": lambda forwarded: (ENTRY, replace(forwarded, rows=PackedRows(0, "plain", b""))),
-    "more rows": lambda forwarded: (ENTRY, replace(forwarded, rows=replace(forwarded.rows, count=2**53))),
-    "another coding": lambda forwarded: (ENTRY, replace(forwarded, rows=replace(forwarded.rows, coding="int8"))),
-    "ends on the first hop": lambda forwarded: (ENTRY, replace(forwarded, outcomes=RowOutcomes(b"\1\0\0", bytes(12)))),
+    "no tensors": lambda forwarded: (ENTRY, replace(forwarded, run=StageOutput())),
+    "no rows": lambda forwarded: with_tensor(forwarded, shape=(0, 96), data=b""),
+    "more rows than data": lambda forwarded: with_tensor(forwarded, shape=(2**53, 96)),
+    "more rows than a batch": lambda forwarded: (ENTRY, replace(forwarded, run=StageOutput(plain(1000, 96)))),
+    "another shape": lambda forwarded: with_tensor(forwarded, shape=(96, 2)),
+    "another coding": lambda forwarded: with_tensor(forwarded, coding="int8"),
+    "a codec that the job lacks": lambda forwarded: with_tensor(forwarded, coding="coded"),
 }
 
 
@@ -180,51 +198,56 @@ def test_nan_and_infinity_cost_only_their_own_request() -> None:
     ]
 
 
-@pytest.fixture
-def small_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A message holds the first activations of ten rows."""
-    for module in (chains, segment, split_entry):
-        monkeypatch.setattr(module, "MAX_TENSOR_BYTES", 4100)
+@pytest.mark.parametrize("recodes", [False, True])
+def test_requests_of_any_size_travel_in_runs_that_fit_into_a_message(
+    recodes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (split_settings, split_messages, block_ops):
+        monkeypatch.setattr(module, "MAX_TENSOR_BYTES", 4100)  # the first activations of ten rows
+    chain = ManualChain(replace(BLOCKS.export, memory=SessionMemory(0, 0, 4 * 96)), fallback=False, recodes=recodes)
+    requests = [rows_request(seed, rows) for seed, rows in enumerate((1, 11, 400, *[3] * 12))]
+    assert all(map(is_correct_answer, requests, chain.replies_to(requests)))
 
 
-@pytest.mark.usefixtures("small_messages")
-def test_a_batch_is_no_larger_than_a_message() -> None:
-    requests = [rows_request(seed, 3) for seed in range(12)]
-    assert all(map(is_correct_answer, requests, ManualChain(fallback=False).replies_to(requests)))
+def test_a_run_too_large_for_a_message_costs_only_its_own_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(block_ops, "MAX_TENSOR_BYTES", 4100)
+    requests = [rows_request(0), *[rows_request(1, 11)] * 1200, rows_request(2)]
+    first, *large, last = ManualChain(fallback=False, queue_requests=2000).replies_to(requests)
+    assert is_correct_answer(requests[0], first) and is_correct_answer(requests[-1], last)
+    assert all("would cross a cut; send smaller inputs" in reply.detail for reply in large)
 
 
-@pytest.mark.usefixtures("small_messages")
-@pytest.mark.parametrize("fallback", [True, False])
-def test_a_request_too_large_for_a_message_is_computed_locally_or_refused(fallback: bool) -> None:
-    requests = [rows_request(0), rows_request(1, 11), rows_request(2, 400), rows_request(3)]
-    replies = ManualChain(fallback=fallback).replies_to(requests)
-    assert [is_correct_answer(*pair) or pair[1].reason for pair in zip(requests, replies, strict=True)] == [
-        True,
-        fallback or "too_large",
-        "too_large",
-        True,
-    ]
-
-
-@pytest.mark.usefixtures("small_messages")
-def test_a_queue_full_of_oversized_requests_is_refused_one_by_one() -> None:
-    replies = ManualChain(fallback=False, queue_requests=2000).replies_to([REQUEST, *[rows_request(1, 11)] * 1200])
-    assert all(isinstance(reply, InferRefusal) and reply.reason == "too_large" for reply in replies[1:])
+def test_the_entry_collects_no_more_outputs_than_an_answer_may_have(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chain_batches, "MAX_TENSOR_BYTES", 100)
+    chain = ManualChain(fallback=False, max_batch=1)
+    large, small = chain.replies_to([rows_request(rows=200), REQUEST])
+    assert large.reason == "too_large" and is_correct_answer(REQUEST, small)
+    assert sum(isinstance(send.message, ChainResult) for send in chain.sent) < 50
 
 
 SMALL = st.integers(0, 3)
-OUTCOMES = st.builds(
-    lambda ends, scores: RowOutcomes(bytes(ends), bytes(12 * scores)), st.lists(st.integers(0, 5), max_size=3), SMALL
+EXITS = st.builds(
+    lambda ends, scores: ExitedRows(bytes(ends), bytes(12 * scores)), st.lists(st.integers(0, 2), max_size=3), SMALL
 )
-ROWS = st.builds(
-    lambda count, coding, each: PackedRows(count, coding, b"\xff" * count * each),
+TENSORS = st.builds(
+    lambda rows, values, coding, each, more: PackedTensor(
+        (rows, values), coding, b"\xff" * rows * (values * each + more)
+    ),
     SMALL,
+    st.sampled_from([3, 16, 96]),
     st.sampled_from(["plain", "float16", "int8", "bytes", "coded"]),
-    st.sampled_from([16, 24, 32, 64, 96, 104, 192, 384]),
+    st.sampled_from([4, 2, 1]),
+    st.sampled_from([0, 8]),
+)
+RUNS = st.builds(
+    StageOutput,
+    st.lists(TENSORS, max_size=2).map(tuple),
+    st.lists(EXITS, max_size=3).map(tuple),
+    st.sampled_from(["", "\x1b"]),
 )
 MESSAGES = st.one_of(
-    st.builds(ForwardedRows, st.just(CHAIN.key), SMALL, ROWS, OUTCOMES | st.just(RowOutcomes())),
-    st.builds(ChainResult, SMALL, OUTCOMES),
+    st.builds(ForwardedRows, st.just(CHAIN.key), SMALL, RUNS),
+    st.builds(ChainResult, SMALL, RUNS),
     st.builds(BatchDeclined, SMALL, st.sampled_from(["", "\x1b"])),
     st.builds(LinkPing, SMALL, st.binary(max_size=1)),
     st.builds(LinkPong, SMALL, SMALL, st.sampled_from([(), (CHAIN.key,)])),
@@ -232,9 +255,15 @@ MESSAGES = st.one_of(
 
 
 @settings(max_examples=example_count(40))
-@given(st.booleans(), st.lists(st.tuples(st.permutations([ENTRY, FIRST, LAST, SPARE]), MESSAGES), max_size=12))
-def test_arbitrary_messages_crash_no_task_and_leave_no_request_unanswered(fallback: bool, messages: list[Any]) -> None:
-    chain, request_id, forwarded = batch_in_flight(fallback=fallback)
+@given(
+    st.booleans(),
+    st.booleans(),
+    st.lists(st.tuples(st.permutations([ENTRY, FIRST, LAST, SPARE]), MESSAGES), max_size=12),
+)
+def test_arbitrary_messages_crash_no_task_and_leave_no_request_unanswered(
+    fallback: bool, recodes: bool, messages: list[Any]
+) -> None:
+    chain, request_id, forwarded = batch_in_flight(fallback=fallback, recodes=recodes, max_batch=1 + fallback)
     for (sender, to, *_), message in messages:
         chain.step(
             to,

@@ -1,4 +1,4 @@
-"""Property tests of rows in transit: their outcomes, and their values in each coding."""
+"""Property tests of rows in transit: where they have exited, and their values in each coding."""
 
 from __future__ import annotations
 
@@ -10,13 +10,9 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from fog_common.wire.serving.deployment import TensorSpec
-from fog_learning.serving.inference.segments import pack_rows, unpack_rows
-from fog_learning.serving.inference.split_messages import ROW_NOT_FINITE, ROW_PENDING, RowOutcomes
+from fog_learning.serving.inference.packing import pack_tensor, unpack_tensor
+from fog_learning.serving.inference.segments import with_exited_rows
 
-Row = tuple[int, bytes]
-ROW = st.just((ROW_PENDING, b"")) | st.tuples(
-    st.integers(ROW_PENDING + 1, ROW_NOT_FINITE), st.binary(min_size=2, max_size=2)
-)
 VALUES = (
     st.floats(width=32)
     | st.integers(-1, 256).map(float)
@@ -26,31 +22,19 @@ VALUES = (
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 4)), elements=VALUES)
 
 
-def outcomes_of(rows: list[Row]) -> RowOutcomes:
-    return RowOutcomes(bytes(end for end, _ in rows), b"".join(scores for _, scores in rows))
-
-
 def round_trip(rows: Any, activations: Any) -> Any:
-    tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), pack_rows(rows, activations)
+    tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), pack_tensor(rows, activations)
     assert sent.fits(tensor)
-    return unpack_rows(sent, tensor)
+    return unpack_tensor(sent, tensor)
 
 
-@given(st.lists(st.tuples(ROW, ROW), max_size=8))
-def test_merging_keeps_the_first_outcome_of_each_row(pairs: list[tuple[Row, Row]]) -> None:
-    first, later = (
-        outcomes_of([one for one, _ in pairs]),
-        outcomes_of([other for one, other in pairs if one[0] == ROW_PENDING]),
-    )
-    joined = first.merge(later, 2)
-    assert joined == outcomes_of([other if one[0] == ROW_PENDING else one for one, other in pairs]) and joined.fits(2)
-
-
-@given(st.lists(st.lists(ROW, max_size=3), max_size=5))
-def test_each_request_gets_its_own_rows(requests: list[list[Row]]) -> None:
-    assert outcomes_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(
-        map(outcomes_of, requests)
-    )
+@given(st.lists(st.integers(0, 3), min_size=1, max_size=8))
+def test_each_row_gets_the_scores_of_the_place_where_it_has_ended(places: list[int]) -> None:
+    """The places are three side heads and the last block."""
+    ends, scores = np.array(places), np.arange(2.0 * len(places)).reshape(-1, 2)
+    exits = [(ends[ends >= head] == head, scores[ends == head]) for head in range(3) if head in places]
+    last = {"y": scores[ends == 3]} if 3 in places else {}
+    assert np.array_equal(with_exited_rows(["y"], last, exits)[0], scores)
 
 
 @settings(deadline=None)
@@ -72,3 +56,10 @@ def test_activations_are_rounded_by_at_most_half_a_step_and_stay_finite(rows: An
             abs(decoded - exact)
             <= np.ptp(exact, axis=1, keepdims=True) / 509 + 1e-6 * abs(exact).max(axis=1, keepdims=True) + 1e-37
         ).all()
+
+
+def test_a_token_with_huge_values_costs_the_others_no_precision_in_int8() -> None:
+    tokens = np.random.default_rng(0).random((2, 3, 64), np.float32)
+    tokens[:, 0] *= 1000
+    spec, sent = TensorSpec("x", "FP32", (-1, -1, 64)), pack_tensor(tokens, "int8")
+    assert sent.fits(spec) and abs(unpack_tensor(sent, spec) - tokens)[:, 1:].max() < 1 / 500

@@ -18,7 +18,7 @@ from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.costs.cut_codecs import coded_row_bytes
 from fog_learning.job.compression import CodecChoice
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.serving.inference import segments
+from fog_learning.serving.inference import packing
 from fog_learning.training.segments import pack_activations, unpack_activations
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import example_count
@@ -129,9 +129,9 @@ def test_training_and_serving_encode_alike_and_send_non_finite_rows_uncompressed
     codec, tensor = CodecChoice(quantize=2), TensorSpec("z", "FP32", (-1, 7, 43))
     for flat, expected in ((MIXED, round_trip(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
         rows = flat.reshape(6, 7, 43)
-        sent = segments.pack_rows(rows, "quantize 2")
+        sent = packing.pack_tensor(rows, "quantize 2")
         assert sent.fits(tensor, codec) and np.array_equal(
-            segments.unpack_rows(sent, tensor, "quantize 2"), expected.reshape(rows.shape)
+            packing.unpack_tensor(sent, tensor, "quantize 2"), expected.reshape(rows.shape)
         )
         assert np.array_equal(
             unpack_activations("z", pack_activations("z", torch.from_numpy(rows), codec), BACKEND, codec),
@@ -141,7 +141,7 @@ def test_training_and_serving_encode_alike_and_send_non_finite_rows_uncompressed
 
 @pytest.mark.parametrize("other", ["float32", "int8", CodecChoice(quantize=4)])
 def test_rows_of_another_codec_than_the_jobs_are_refused(other: Any) -> None:
-    assert not segments.pack_rows(MIXED, "quantize 2").fits(TensorSpec("z", "FP32", (-1, 301)), other)
+    assert not packing.pack_tensor(MIXED, "quantize 2").fits(TensorSpec("z", "FP32", (-1, 301)), other)
     with pytest.raises(OpError, match=r"do not fit method\.wire"):
         unpack_activations("z", pack_activations("z", torch.from_numpy(MIXED), CodecChoice(quantize=2)), BACKEND, other)
 
