@@ -427,12 +427,9 @@ def pull(
     if not (onnx or precision or blocks or node):
         return version.ref, [_pull_source(client, version, out / f"{stem}.{version.format}")]
     scale = _node_scale(version, node)
-    if export_precision not in version.exports:
-        version = poll(
-            client,
-            ReadModel(version.ref, export_precision),
-            lambda details: export_precision in details.version.exports,
-        ).version
+    if blocks or export_precision not in version.exports:  # a stored export may get its blocks only now
+        request = ReadModel(version.ref, export_precision)
+        version = poll(client, request, lambda details: export_precision not in details.pending).version
     stem = ".".join(filter(None, (stem, precision, node)))
     return version.ref, _pull_export(client, version.exports[export_precision], out / stem, blocks, scale)
 
@@ -498,9 +495,7 @@ def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
 
 def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale: Scale | None) -> list[Path]:
     """Download an export as one file or, with `blocks`, in parts. `scale` is embedded in the first file."""
-    if blocks and not export.blocks:
-        raise ConfigError("--blocks: this model is one file without blocks; leave the option out")
-    if blocks:
+    if blocks and export.blocks:
         files = {
             Path(f"{stem}.{position:02}-{_sanitised(name)}.onnx"): file
             for position, (name, file) in enumerate(export.blocks.items(), 1)

@@ -151,7 +151,8 @@ def start_serving(
 
     A model's name alone skips the versions that are set aside, and the reply's `note` says so.
 
-    Raises Refused if no node could take the job now, and ConfigError if none has one of its sources.
+    Raises Refused if no node could take the job now or the model fits none, and ConfigError if none has one of its
+    sources.
     """
     from foglearn.exporting import ensure_export, wait_for_export
 
@@ -162,10 +163,13 @@ def start_serving(
     choice = choose_version(client, model["registry"])
     precision = model.get("precision", "float32")
     version_reference = ensure_export(client, choice.ref, precision, log, timeout_s)
-    if spec["method"].get("sources"):  # only the export says whether they fit the model
-        wait_for_export(client, version_reference, precision, timeout_s)
+    wait_for_export(client, version_reference, precision, timeout_s)  # it says what fits the sources and the nodes
     spec = {**spec, "model": {**model, "registry": version_reference}}
-    plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
+    try:
+        plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
+    except Refused as refusal:
+        if not re.match(r"it could not run now: .* MB needed", str(refusal)):  # training has the memory for now
+            raise
     return replace(submit(client, spec), note=choice.note or UNSET)
 
 

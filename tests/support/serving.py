@@ -47,7 +47,7 @@ def standin_version(
         name=name,
         source=file,
         format="onnx",
-        exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)},
+        exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory, was_cut=True)},
         **fields,
     )
 

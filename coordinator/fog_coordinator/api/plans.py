@@ -43,9 +43,8 @@ from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import free_tasks, with_settings
 from fog_coordinator.planning.planner import PlacementPlan
+from fog_coordinator.serving.chain_proposal import choose_chains, misfit_reason
 from fog_coordinator.serving.lifecycle import check_serving_job
-from fog_coordinator.serving.segment_nodes import HelperPool
-from fog_coordinator.serving.versions import new_split_state
 from fog_coordinator.state.jobs.history import RoundHistory
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_notes import choice_notes
@@ -60,8 +59,6 @@ from fog_learning.protocols.rounds.local_steps import local_steps_of
 from fog_learning.validation.job_reader import resolve_method
 
 MAX_SPEC_BYTES: Final = 64 * 1024
-MAX_DRY_RUN_ENTRIES: Final = 100
-"""The most entry nodes of a serving job for which a dry run chooses helpers."""
 
 
 def checked_job(core: Core, spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
@@ -90,12 +87,14 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     if reason := oversize_reason(file, method, blocks, core.node_table):
         raise Refused(reason + _proposed_chain(core, file, blocks))
     job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
+    if reason := misfit_reason(now, job, file, method, core.node_table, core.models):
+        raise Refused(reason)
     if job.reason:
         raise Refused(f"it could not run now: {job.reason}")
     if job.pace.keys:
         file, method = core.check_job(job.spec)
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
-    helper_note = _assign_helpers(job, file, method, core.node_table)
+    chains = choose_chains(now, job, file, method, core.node_table)
     busy_nodes = {} if job.serves else occupied_nodes(core.job_table.jobs, core.rules)
     limit, codecs = modelled_round(job, file, core.node_table)
     return DryRun(
@@ -124,7 +123,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         unknown=tuple(
             sorted({assignment.node for assignment in job.assignments if core.node_table.get(assignment.node) is None})
         ),
-        note=helper_note or _dry_run_note(job),
+        note=_dry_run_note(job, merge_problems((node, reason or chain) for node, (chain, reason) in chains.items())),
         heads_with_data=heads_with_data_warning(job) or "",
         rows_stay=row_move_refusals(job, core.node_table),
         rows=row_node_profiles(job, file, core.node_table) if file.data.arrive is not None else (),
@@ -186,29 +185,9 @@ def _planned_replicas(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, 
     return replace(replicas, rounds_apart=cost.rounds_apart, traffic_share=share)
 
 
-def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
-    """Assign helpers to a serving job that splits its model, and return its note. Other jobs get an empty note."""
-    if (split_state := new_split_state(file)) is None or not split_state.plan.is_cut:
-        return ""
-    pool = HelperPool(job, file, method, node_table)
-    shortages = []
-    for entry in filter(None, map(node_table.get, job.roster[:MAX_DRY_RUN_ENTRIES])):
-        helpers = pool.shortlist(entry, (), split_state.plan.helpers)
-        # Count the entries that use each helper, so that later entries prefer the less used ones.
-        pool.entry_counts.update(map(pool.task_id_on, helpers))
-        for node in helpers:
-            if not job.assignment_index.on_node(node.node):
-                job.assignment_index.append(pool.new_assignment(node))
-        if len(helpers) < max(1, len(split_state.plan.cuts)):
-            shortages.append((entry.node, pool.shortage_reason(entry)))
-    shortage_suffix = f"; too few nodes behind {'; '.join(merge_problems(shortages)[:3])}" if shortages else ""
-    return (
-        f"serves {job.spec['model']['registry']} until it is stopped; "
-        f"the chain of each entry node is chosen once the nodes have measured blocks and links{shortage_suffix}"
-    )
-
-
-def _dry_run_note(job: Job) -> str:
+def _dry_run_note(job: Job, chain_notes: list[str]) -> str:
+    if chain_notes:
+        return f"serves {job.spec['model']['registry']} until it is stopped; at first {'; '.join(chain_notes[:3])}"
     if job.serves:
         if job.serving is None:
             memory = f"{job.serving_bytes() / 1e6:.0f} MB for it and room for the model, whose size is known after the export"

@@ -137,7 +137,7 @@ class ServedModel:
 
     def _can_retrain(self) -> bool:
         version = self._core.models.get(self._model, self._info.version)
-        return version is not None and bool(version.job) and self._serving.split_state is None
+        return version is not None and bool(version.job)
 
     def _labelling_step(self, order: str, afterwards: str = "") -> NextStep:
         """Return the step that carries out an order to label, or else what the nodes lack for that."""

@@ -81,9 +81,9 @@ class CheckQueue:
         self._started = False
         self._effects.write(JournalRow("checks", (number,), None))
         self._failures.pop(check.subject, None)
-        if outcome.verdict != "sound" and check.claimed_export is None:
+        if outcome.verdict != "sound" and (check.claimed_export is None or check.cuts_again):
             # A pushed file has the version number 0 until it has passed.
-            may_retry = outcome.verdict == "unknown" and check.number != 0
+            may_retry = outcome.verdict == "unknown" and check.number != 0 and not check.cuts_again
             expires_at = now + RETRY_S if may_retry else inf
             self._failures[check.subject] = (outcome.reason, expires_at)
             if len(self._failures) > MAX_REMEMBERED_FAILURES:

@@ -157,7 +157,8 @@ class Registrar:
         if not check.number:  # a pushed file has no version number yet
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
-            self._models.set_export(version, check.precision, outcome.export or outcome.reason, check.card)
+            reason = "it is served as it was stored, and could not be cut: " * check.cuts_again + outcome.reason
+            self._models.set_export(version, check.precision, outcome.export or reason, check.card)
             self._on_export(now)
 
     def on_timer(self, now: float) -> None:

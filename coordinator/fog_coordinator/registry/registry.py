@@ -157,11 +157,20 @@ class ModelRegistry:
         return choose_newest_usable(version.name, reasons, in_use)
 
     def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | MissingExport:
-        """Return the version's export, or why there is none. With `start`, a missing float32 export is queued."""
-        if precision in version.exports:
-            return version.exports[precision]
+        """Return the version's export, or why there is none.
+
+        With `start`, a missing float32 export is queued, and so is one attempt to cut an outdated export again.
+        """
+        export = version.exports.get(precision)
+        recheck = export and CheckModel(version.name, version.number, export.whole, claimed_export=export)
+        if export and recheck and (not export.is_outdated or self.checks.recent_failure(recheck)):
+            return export
         pending = MissingExport(f"the coordinator is preparing the {precision} export of {version.ref}", pending=True)
         if precision in self.pending_exports(version):
+            return pending
+        if recheck:
+            if start:
+                self.checks.add(recheck)
             return pending
         if version.module is not None:
             return MissingExport(module_only_message(version))

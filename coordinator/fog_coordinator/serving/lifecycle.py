@@ -5,8 +5,8 @@
 3. Preparing: nodes are assigned (`job.roster` lists them), and their workers are starting.
 4. Running: this begins as soon as one worker is ready.
 
-A serving job never waits for another job, and nothing that a node does ends it. Only a user, an exhausted budget or a
-failed export can.
+A serving job never waits for another job, and nothing that a node does ends it. Only a user, an exhausted budget, a
+failed export or a model that is too large for all of its nodes can.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.serving.chain_proposal import misfit_reason
 from fog_coordinator.serving.joint_inputs import check_inputs_meet
 from fog_coordinator.serving.members import assign_first_nodes
-from fog_coordinator.serving.sources import check_counting_fits, check_source_names
-from fog_coordinator.serving.versions import new_split_state, served_version
+from fog_coordinator.serving.sources import check_source_names
+from fog_coordinator.serving.versions import new_serving_state
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.serving.served import ServingJobState
-from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile, job_spec
 
 
@@ -66,7 +66,7 @@ def check_serving_job(
                 f"per_node, and has the input scaling of {format_list(scaled_nodes) or 'no node'} only; "
                 f"none of these is {node_selection.describe_selector(file.nodes)}"
             )
-    return _new_serving_state(file, models, start=False)
+    return new_serving_state(file, models, start=False)
 
 
 def _already_served_message(job: Job, version: ModelVersion) -> str:
@@ -90,8 +90,10 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
     pending = (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED))
     for entry in sorted(pending, key=lambda entry: entry.job.order):
         job = entry.job
+        if job.serving and job.started_at is None and job.serving.active.export.is_outdated:
+            job.serving = None  # it has waited since before an upgrade
         try:
-            job.serving = job.serving or _new_serving_state(entry.file, fleet_state.models, start=True)
+            job.serving = job.serving or new_serving_state(entry.file, fleet_state.models, start=True)
         except FogError as error:
             fleet_state.end_job(now, job, FAILED, str(error))
             continue
@@ -101,6 +103,10 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
         else:
             placed_jobs = [other.job for other in fleet_state.job_table.placed]
             refusal = assign_first_nodes(job, entry.file, entry.method, fleet_state.node_table, placed_jobs)
+            fleet = fleet_state.node_table, fleet_state.models
+            if refusal and not job.started_at and (misfit := misfit_reason(now, job, entry.file, entry.method, *fleet)):
+                fleet_state.end_job(now, job, FAILED, truncate_text(misfit))
+                continue
             reason = truncate_text(refusal or "")
             state = WAITING if reason else PREPARING
         if (state, reason) != (job.state, job.reason):
@@ -130,22 +136,3 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
     if job.started_at is None:
         job.started_at = now
     fleet_state.write_job(job)
-
-
-def _new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> ServingJobState | None:
-    """Return the state with which the job starts, or None while the export is pending.
-
-    With `start`, a missing export is queued. The split state is None unless the job cuts the model into parts, or lets
-    requests exit early.
-    """
-    requested = registered_model(file)
-    assert requested is not None
-    split_state = new_split_state(file)
-    version, method = models.resolve(requested.registry), job_spec(file)["method"]
-    served = served_version(
-        models, version, requested.precision, split_state, start, has_sources=bool(method.get("sources"))
-    )
-    if served is None:
-        return None
-    check_counting_fits(method, f"{requested.name}:{served.version}", served.export.signature)
-    return ServingJobState(requested.name, served, split_state=split_state)

@@ -139,10 +139,10 @@ def _promised_bytes(node: Node, jobs: Sequence[Job]) -> int:
 
 def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
     free_bytes = None if node.free_bytes is None else node.free_bytes - _promised_bytes(node, jobs)
-    return fit_to_node(job, node, _with_profile(NodeMemory(), job, node), free_bytes)
+    return fit_to_node(job, node, memory_with_sources(NodeMemory(), job, node), free_bytes)
 
 
-def _with_profile(memory: NodeMemory, job: Job, node: Node) -> NodeMemory:
+def memory_with_sources(memory: NodeMemory, job: Job, node: Node) -> NodeMemory:
     sources = sources_on(job, node)
     cameras = tuple(name for name, kind in sources.items() if SOURCE_KINDS[kind].is_video)
     return replace(memory, cameras=len(cameras), camera_names=cameras, sources=len(sources))
@@ -151,7 +151,7 @@ def _with_profile(memory: NodeMemory, job: Job, node: Node) -> NodeMemory:
 def _follow_profile(job: Job, node: Node) -> bool:
     """Record a member's present sources, and return whether they have changed."""
     recorded = job.node_memory(node.node)
-    if job.serving is None or not node.online or (memory := _with_profile(recorded, job, node)) == recorded:
+    if job.serving is None or not node.online or (memory := memory_with_sources(recorded, job, node)) == recorded:
         return False
     job.serving.memory[node.node] = memory
     return True

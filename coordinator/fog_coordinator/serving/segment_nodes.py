@@ -27,7 +27,6 @@ from fog_coordinator.placement.eligible import (
     TaskNeeds,
     constraints_of,
     describe_constraints,
-    is_available,
     meets_constraints,
     permission_refusal,
     refusals,
@@ -38,7 +37,6 @@ from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.memory import process_need
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
@@ -47,8 +45,6 @@ from fog_learning.job.sections import JobFile, NodeConstraints
 from fog_learning.serving.inference.split_settings import blocks_memory_bytes
 
 CROSS_SITE_TIERS: Final = TIERS[-2:]
-MAX_NAMED_REASONS: Final = 3
-"""The maximum number of reasons listed in one message."""
 
 
 def block_capacity_bytes(job: Job, node: Node) -> int:
@@ -157,12 +153,12 @@ class HelperPool:
         `fogctl node set` on either node can change the answer.
         """
         if node.node in self.entries:
-            return "is selected as an entry"
+            return "is selected as an entry (`--node` names the entries)"
         tier = node.profile.tier
         same_site = node.profile.site == entry.profile.site
         if self._has_constraints or (tier in self._tiers(entry) and (same_site or tier in CROSS_SITE_TIERS)):
             return None
-        return "is not of a higher tier than the entry, or is in another site"
+        return "is not of a higher tier than the entry, or is in another site (`--via` allows it)"
 
     def policy_refusal(self, entry: Node, node: Node, inputs: bool) -> str | None:
         """Return why the node may not see the entry's data, or None if it may. The node need not be online.
@@ -177,23 +173,6 @@ class HelperPool:
         # permission, which `permission_refusal` has checked above if the role needs it.
         receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_sharing_terms(may_see_samples=True))
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
-
-    def shortage_reason(self, entry: Node) -> str:
-        """Explain to the user why the entry has no more helpers."""
-        nodes = sorted(
-            (node for nodes in self._nodes_by_tier(entry) for node in nodes), key=lambda node: not is_available(node)
-        )
-        if reasons := merge_problems((node.node, reason) for node in nodes if (reason := self.refusal(entry, node))):
-            return "; ".join(reasons[:MAX_NAMED_REASONS])
-        if self._has_constraints:
-            requirement = describe_constraints(self._constraints)
-        else:
-            is_peer_enough = entry.profile.tier in self._tiers(entry)
-            requirement = (
-                f"in site {entry.profile.site}" if is_peer_enough else f"of a higher tier than {entry.profile.tier}"
-            )
-        further = "further " if nodes else ""
-        return f"no {further}node is known that is {requirement}, and is not an entry itself"
 
     def serving_task(self, entry: Node, node: Node, task: str) -> ServingTask:
         """Describe the entry or a possible helper, without what it has measured."""

@@ -32,6 +32,7 @@ from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
 from fog_coordinator.planning.paced_chain import has_paced_chain, paced_hops
+from fog_coordinator.serving.chain_refusal import WAITS, no_chain_reason
 from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -121,8 +122,13 @@ class CutChooser:
         assigned_versions = serving.versions_of(self._node.node)
         shortlist = self._assign_shortlist()
         for task in (self._task, *cuts.helpers, *shortlist):
-            if task not in self._split_state.capacities or not cuts.versions.keys() >= {*assigned_versions}:
-                self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
+            known, capacity = (
+                self._split_state.capacities.get(task),
+                block_capacity_bytes(self._job, self._node_of(task)),
+            )
+            lacks_chain = any(choice.reason for choice in cuts.versions.values())
+            if known is None or (lacks_chain and capacity > known) or not cuts.versions.keys() >= {*assigned_versions}:
+                self._split_state.capacities[task] = capacity
         served_versions = {served.version: served for served in serving.all_versions}
         for version in dict.fromkeys([*assigned_versions, *cuts.versions]):
             choice = cuts.versions.setdefault(version, CutChoice(self._now, waits_for_room=bool(cuts.versions)))
@@ -229,7 +235,7 @@ class CutChooser:
             if best is None and current is not None and self._may_recover(current, served):
                 return
             self._change_chain(choice, served, best, broken_reason)
-            choice.reason = "" if best is not None else printable(self._no_chain_reason(tasks, problems), 1000)
+            choice.reason = "" if best is not None else printable(self._no_chain_reason(served.export, problems), 1000)
             choice.awaits_helper = awaits_helper
             failed = (
                 best is None
@@ -458,28 +464,11 @@ class CutChooser:
                 return f"{self._node_of(task).node}: {printable(reason, 300)}"
         return None
 
-    def _no_chain_reason(self, tasks: list[str], problems: Mapping[str, str]) -> str:
-        plan = self._split_state.plan
-        reasons = merge_problems((self._node_of(task).node, reason) for task, reason in problems.items())
-        needed = max(1, len(plan.cuts))
-        if len(tasks) - len(problems) < needed:
-            if len(tasks) < needed:
-                reasons.append(self._pool.shortage_reason(self._node))
-            noun = "nodes" if needed > 1 else "node"
-            return f"the cut needs {needed} {noun} behind the entry: {'; '.join(reasons)}"
-        capacities = [
-            (self._node_of(task).node, capacity)
-            for task in (self._task, *tasks)
-            if (capacity := self._split_state.capacities.get(task, 0)) < MAX_SAFE_INTEGER
-        ]
-        reasons += merge_problems((node, f"{capacity / 1e6:.0f} MB for blocks") for node, capacity in capacities)
-        policy_refusals = (
-            (node, self._pool.policy_refusal(self._node, node, inputs))
-            for node in map(self._node_of, tasks)
-            for inputs in (True, False)
-        )
-        reasons += merge_problems((node.node, reason) for node, reason in policy_refusals if reason)
-        return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons)}"
+    def _no_chain_reason(self, export: Export, problems: Mapping[str, str]) -> str:
+        by_node = {self._node_of(task).node: reason for task, reason in problems.items()}
+        if STARTING_REASON in problems.values():
+            return WAITS + "; ".join(merge_problems(by_node.items()))
+        return no_chain_reason(self._pool, self._node, self._node_table, export, self._split_state.plan, by_node)
 
     def _sort_by_tier(self, tasks: set[str]) -> list[str]:
         return sorted(tasks, key=lambda task: (TIERS.index(self._node_of(task).profile.tier), task))

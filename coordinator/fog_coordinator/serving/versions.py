@@ -15,10 +15,12 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import EarlyExit, Export, Precision
 from fog_coordinator.registry.registry import MissingExport, ModelRegistry
 from fog_coordinator.serving.joint_inputs import with_input_features
+from fog_coordinator.serving.sources import check_counting_fits
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.core.registry import plan_of
-from fog_learning.job.sections import JobFile
+from fog_learning.job.registry_model import registered_model
+from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.serving.exits.choice import choose_exits
 from fog_learning.serving.inference.split_settings import CutKeys
 
@@ -98,3 +100,22 @@ def _choose_exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
     # `exit_loss` is the accuracy that early exits may cost, in percentage points. `exit_blocks` names the parts of
     # the model after which a request may exit. It is empty for none, and None for all.
     return () if plan.exit_blocks == () else choose_exits(export, plan.exit_blocks, plan.exit_loss / 100)
+
+
+def new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> ServingJobState | None:
+    """Return the state with which the job starts, or None while the export is pending.
+
+    With `start`, a missing export is queued. The split state is None unless the job cuts the model into parts, or lets
+    requests exit early.
+    """
+    requested = registered_model(file)
+    assert requested is not None
+    split_state = new_split_state(file)
+    version, method = models.resolve(requested.registry), job_spec(file)["method"]
+    served = served_version(
+        models, version, requested.precision, split_state, start, has_sources=bool(method.get("sources"))
+    )
+    if served is None:
+        return None
+    check_counting_fits(method, f"{requested.name}:{served.version}", served.export.signature)
+    return ServingJobState(requested.name, served, split_state=split_state)

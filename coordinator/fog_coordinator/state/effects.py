@@ -171,6 +171,11 @@ class CheckModel(Struct, frozen=True):
         return self.name, self.number, self.source.digest
 
     @property
+    def cuts_again(self) -> bool:
+        """Whether `claimed_export` is a stored one that is outdated. Its whole file is then the source."""
+        return self.claimed_export is not None and self.card is None and self.claimed_export.whole == self.source
+
+    @property
     def precision(self) -> Precision:
         return "float32" if self.claimed_export is None else self.claimed_export.precision
 

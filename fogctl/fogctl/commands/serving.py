@@ -7,10 +7,14 @@ after a block, which lets a request exit early.
 
 from __future__ import annotations
 
+import re
+import sys
 from typing import Annotated, Any, Final
 
 import typer
 
+from fog_common.errors import Refused
+from fog_common.wire.api.plans import PROPOSED_CHAIN
 from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.api.serving import ServingInfo
 from fogctl.commands.jobs import AtMostOption, show_serving_progress
@@ -95,8 +99,8 @@ def serve(
         typer.Option(
             metavar="BLOCKS",
             help=(
-                "Split the model across nodes: auto, none (default), or up to three blocks to cut after, "
-                "such as c1,f1. `input` has another node run the whole model, whatever its kind."
+                "Split any model across nodes: auto, none (default), or up to eight blocks to cut after, "
+                "which `fogctl model show` names. `input` has another node run the whole model."
             ),
         ),
     ] = None,
@@ -105,7 +109,8 @@ def serve(
         typer.Option(
             "--via",
             metavar="KEY=VALUE",
-            help="Nodes that run the blocks after a cut, as with --on, or node=fog-1 (default: nodes of higher tiers).",
+            help="Nodes that run the blocks after a cut, as with --on, or node=fog-1 "
+            "(default: nodes of higher tiers, and for a model that is too large also those of the same tier and site).",
         ),
     ] = None,
     objective: Annotated[
@@ -167,7 +172,18 @@ def serve(
         **method_keys,
     )
     with session.client() as client:
-        reply = start_serving(client, spec, session.out.note, at_most)
+        try:
+            reply = start_serving(client, spec, session.out.note, at_most)
+        except Refused as refusal:
+            proposal = re.search(PROPOSED_CHAIN.partition(",")[0].format(nodes=r"(\S+)", cut=r"(\S+)"), str(refusal))
+            if proposal is None or session.out.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
+                raise
+            write_note(str(refusal)[: proposal.start()].strip())
+            question = f"Serve it that way, with --node {proposal[1]} --cut {proposal[2]}?"
+            typer.confirm(question, default=True, abort=True, err=True)
+            spec["nodes"] |= {"select": {"names": proposal[1].split(",")}, "count": None}
+            spec["method"]["cut"] = proposal[2]
+            reply = start_serving(client, spec, session.out.note, at_most)
         if reply.note:
             write_note(f"warning: {reply.note}")
         show_serving_progress(session, client, reply.job, at_most)
@@ -183,10 +199,7 @@ def _next_step(client: RequestClient, serving: ServingInfo) -> str:
             "Next: `fogctl alarms` lists its alarms. Close a wrong one with --normal, and the model learns from that."
         )
     can_label = serving.signature is not None and labelling_problem(serving.signature) is None
-    is_split = bool(serving.exits) or any(server.cut for server in serving.nodes)
-    version = (
-        client.ask(ReadModel(f"{serving.model}:{serving.version}")).version if can_label and not is_split else None
-    )
+    version = client.ask(ReadModel(f"{serving.model}:{serving.version}")).version if can_label else None
     if version is not None and version.job and not (version.card and version.card.sources):  # a loop takes no views
         return (
             f"Next: `fogctl loop start {serving.model}` improves it as you label its answers, "

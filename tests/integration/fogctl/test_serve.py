@@ -43,7 +43,7 @@ def test_the_serve_command_submits_the_same_job_as_the_example_files():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"cut": "a,b,c,d"}, "at most 3 cuts"),
+        ({"cut": "a,b,c,d,e,f,g,h,i"}, "at most 8 cuts"),
         ({"activations": "int8"}, "without a cut, no activations are sent"),
         ({"cut": "auto", "activations": "int4"}, "method.activations"),
         ({"cut": "auto", "activations": "lowrank=4"}, "method.activations: lowrank compresses model updates"),

@@ -215,7 +215,7 @@ def test_a_cut_without_nodes_is_reported_and_the_entry_answers_alone() -> None:
     world.submit(world.job("c1", {"tier": ["fog"]}))
     world.wait_until(
         lambda: (
-            "needs 1 node behind the entry: no node is known that is of tier fog"
+            "needs 1 node behind the entry, and has 0; it would fit with edge-1: not of tier fog (placement)"
             in getattr(world.servers().get("pi-1"), "note", "")
         )
     )

@@ -104,7 +104,7 @@ def test_a_named_cut_that_does_not_fit_reports_the_available_memory():
     world.add_export(cnn())
     world.submit(world.job("f1"))
     world.wait_until(lambda: getattr(world.servers().get("pi-1"), "state", "") == "failed")
-    assert "no cut fits the memory and the policies of the nodes: pi-1: 0 MB for blocks" in world.servers()["pi-1"].note
+    assert "(room for blocks on pi-1: 0 MB" in world.servers()["pi-1"].note
 
 
 def test_the_scale_of_a_node_stays_on_it():
@@ -135,6 +135,6 @@ def test_a_dry_run_names_the_helpers_or_says_that_there_are_too_few():
         ("segment", "cloud-1"),
     ]
     assert (
-        "too few nodes behind pi-1: no further node is known"
+        "pi-1: the cut needs 3 nodes behind the entry, and has 2"
         in world.coordinator.ask(PlanJob(world.job("c1,c2,f1"))).note
     )

@@ -10,6 +10,11 @@ from fog_common.wire.api.row_movement import RowNodeProfile
 
 PROPOSED_CUT: Final = "cut it with `method: {name: fcddt, cut: auto}`"
 """The advice in the refusal of a model that fits no node."""
+PROPOSED_CHAIN: Final = (
+    "`fogctl serve` does that with `--node {nodes} --cut {cut}`, "
+    "and a job with `nodes.select.names: [{nodes}]` and `method.cut: {cut}`"
+)
+"""The same for a served model."""
 
 
 class StepTimePart(Struct, frozen=True, kw_only=True):

@@ -416,6 +416,13 @@ class Export(Struct, frozen=True):
     """UNSET in an export that an older foglearn made."""
     parts: ExportParts | UnsetType = UNSET
     """If set, a node downloads these files in place of `whole`."""
+    was_cut: bool | UnsetType = UNSET
+    """Whether the check has looked for places to cut the finished graph, even if it has found none."""
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether an older foglearn has estimated its memory and made its blocks."""
+        return bool(self.memory_bytes) and not self.was_cut
 
     @property
     def block_count(self) -> int:

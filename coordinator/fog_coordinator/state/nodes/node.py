@@ -246,6 +246,13 @@ class Node(Struct):
         """The memory that is reserved for all serving jobs together."""
         return joint_bytes(self._serving_needs().values())
 
+    @property
+    def training_jobs(self) -> list[str]:
+        """The jobs whose workers will end, and free their memory."""
+        return [
+            job for job, worker in self.workers.items() if job not in self.reserved_bytes and worker.phase != "exited"
+        ]
+
     def added_bytes(self, job: str, need: MemoryNeed) -> int:
         """Return by how much `serving_bytes` would grow if this were the job's need."""
         return joint_bytes((self._serving_needs() | {job: self._as_it_runs(job, need)}).values()) - self.serving_bytes

@@ -48,6 +48,7 @@ def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) ->
     `content` is the checked file `export.whole`. `names` has the output tensor of each block that the model's author
     has named, in order.
     """
+    export = replace(export, was_cut=True)
     cutter = _Cutter(export, content)
     if len(names) < 2 and len(cutter.flow.layers) < 2:
         return export, {}

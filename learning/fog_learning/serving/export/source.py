@@ -92,6 +92,8 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
             degrade too much.
         BadFile: The store lacks a file.
     """
+    if card is None and not is_result(source):
+        return _cut_again(node_export, store, source)
     card, _ = read_card(ERROR_SUBJECT, source, card)
     if node_export.parts or frozen_base_of(card.model) is not None:
         raise ConfigError("only the coordinator exports a model from sums that has a pretrained base")
@@ -126,6 +128,16 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     checked = _with_stored_blocks(replace(claimed, held_out_rows=node_export.held_out_rows), store, names)
     checked = replace(checked, exits=node_export.exits)
     return _with_exit_table(replace(checked, exits=_check_side_heads(checked, model, store)), node_export)
+
+
+def _cut_again(stored: Export, store: FileStore, content: bytes) -> Export:
+    """Give a stored export, whose whole file is `content`, new blocks and a new estimate. All else stays as it is."""
+    measured = check_onnx_file(content).export
+    export = replace(stored, memory=measured.memory, memory_bytes=measured.memory_bytes, blocks={}, borders={})
+    export = _with_stored_blocks(export, store, {name: each.tensor.name for name, each in stored.borders.items()})
+    if any(name not in export.borders for name in stored.borders if len(stored.borders) > 1):
+        raise ConfigError("it would lose some of its blocks")
+    return export
 
 
 def _with_stored_blocks(export: Export, store: FileStore, names: Mapping[str, str]) -> Export:
