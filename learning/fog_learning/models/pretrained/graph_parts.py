@@ -89,8 +89,12 @@ def _nested(message: memoryview, number: int, *inner_numbers: int) -> Iterator[m
 
 def _field(number: int, content: bytes) -> bytes:
     """Encode a string or a message, for a field whose number is below 16."""
-    header, length = bytearray((number << 3 | 2,)), len(content)
+    return field_header(number, len(content)) + content
+
+
+def field_header(number: int, length: int) -> bytes:
+    header = bytearray((number << 3 | 2,))
     while length >= 0x80:
         header.append(length & 0x7F | 0x80)
         length >>= 7
-    return bytes((*header, length)) + content
+    return bytes((*header, length))

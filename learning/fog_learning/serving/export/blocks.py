@@ -14,14 +14,14 @@ from typing import Any, Final
 
 import numpy as np
 from msgspec.structs import replace
-from onnx import GraphProto, ModelProto, TensorProto, ValueInfoProto, helper, shape_inference
+from onnx import GraphProto, ModelProto, ValueInfoProto, helper, shape_inference
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Export, TensorSpec
 from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.cut_points import DataFlow
-from fog_learning.serving.export.graph import required_inputs
+from fog_learning.serving.export.graph import required_inputs, restore_weights
 from fog_learning.serving.export.memory import estimate_session_memory, peak_live_bytes
 from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, random_inputs
 from fog_learning.serving.inference.checks import DTYPES, has_varying_cost
@@ -244,12 +244,7 @@ class _Cutter:
             block.metadata_props.extend(
                 prop for prop in model.metadata_props if prop.key in ("tokenizer", TRAINING_TABLE_KEY)
             )
-        for tensor in block.graph.initializer:
-            if tensor.data_location == TensorProto.EXTERNAL:
-                _, offset, length = (entry.value for entry in tensor.external_data)
-                tensor.raw_data = self._content[int(offset) : int(offset) + int(length)]
-                tensor.ClearField("external_data")
-                tensor.ClearField("data_location")
+        restore_weights(block.graph, self._content)
         content: bytes = block.SerializeToString(deterministic=True)
         return content
 

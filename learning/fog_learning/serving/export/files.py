@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
+from onnx import ModelProto
 
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
@@ -27,7 +28,7 @@ from fog_learning.serving.export import OUT_OF_MEMORY_MARKERS
 from fog_learning.serving.export.blocks import cut_into_blocks
 from fog_learning.serving.export.declarations import BOXES_KEY
 from fog_learning.serving.export.detector_signature import describe_detector
-from fog_learning.serving.export.graph import BlockModel, parse_model
+from fog_learning.serving.export.graph import BlockModel, parse_model, serialize
 from fog_learning.serving.export.heads import head_model
 from fog_learning.serving.export.memory import estimate_session_memory
 from fog_learning.serving.export.probe import ProbeSession, infer_signature, random_inputs
@@ -73,6 +74,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
     notes: tuple[str, ...] = ()
     if BOXES_KEY in session.metadata:
         signature, notes = describe_detector(session, signature, has_suppression(parse_model(content)))
+    del session  # the worst cases need sessions of their own
     if signature.detector and signature.detector.suppresses:
         _check_suppression(content, signature)
     else:
@@ -145,7 +147,10 @@ def build_export_files(model: BlockModel, precision: Precision = "float32", cuts
 
     Without `cuts` there is only the whole file, and `borders` tells the coordinator's check the names of the blocks.
     """
-    files = check_onnx_file(model.proto.SerializeToString(deterministic=True))
+    content = serialize(model.proto)
+    if not model.heads:  # this frees the weights, unless the caller keeps them
+        model = replace(model, proto=ModelProto())
+    files = check_onnx_file(content)
     files = replace(files, export=replace(files.export, precision=precision, flops=float(model.flops)))
     names = {block: info.name for block, info in model.cut_points.items()}
     if not cuts:

@@ -7,6 +7,7 @@ tensor in the graph.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from msgspec import Struct
 from onnx import GraphProto, ModelProto, NodeProto, TensorProto, ValueInfoProto, helper, numpy_helper
 
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.graph_parts import field_header
 
 OPSET: Final = 18
 IR_VERSION: Final = 8
@@ -72,6 +74,34 @@ def parse_model(content: bytes) -> ModelProto:
         return ModelProto.FromString(content)
     except Exception:  # the error's type depends on the build of protobuf
         return ModelProto()
+
+
+def serialize(model: ModelProto) -> bytes:
+    """Return what `SerializeToString` does, which holds the file twice for a moment. This goes tensor by tensor."""
+
+    def fields(message: Any, first: int, last: int = 99) -> bytes:
+        chosen = {field.name: value for field, value in message.ListFields() if first <= field.number <= last}
+        return bytes(type(message)(**chosen).SerializeToString(deterministic=True))
+
+    def graph() -> Iterator[bytes]:
+        yield fields(model.graph, 1, 4)
+        yield from (GraphProto(initializer=[tensor]).SerializeToString() for tensor in model.graph.initializer)
+        yield fields(model.graph, 6)
+
+    file = io.BytesIO()
+    for pieces in ([fields(model, 1, 6), field_header(7, sum(map(len, graph())))], graph(), [fields(model, 8)]):
+        file.writelines(pieces)
+    return file.getvalue()
+
+
+def restore_weights(graph: GraphProto, content: bytes) -> None:
+    """Fill in the tensors that `without_weights` has left in the file `content`."""
+    for tensor in graph.initializer:
+        if tensor.data_location == TensorProto.EXTERNAL:
+            _, offset, length = (entry.value for entry in tensor.external_data)
+            tensor.raw_data = content[int(offset) : int(offset) + int(length)]
+            tensor.ClearField("external_data")
+            tensor.ClearField("data_location")
 
 
 def batched_value_info(name: str, element_type: int, shape: Shape) -> ValueInfoProto:

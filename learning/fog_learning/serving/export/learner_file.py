@@ -13,6 +13,7 @@ from fog_learning.serving.export.files import ExportFiles, check_onnx_file
 from fog_learning.serving.export.graph import parse_model
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.pushed import check_pushed_file, gives_probabilities
+from fog_learning.serving.export.screening import clear_weights
 
 
 def check_learner_file(content: bytes) -> ExportFiles:
@@ -21,7 +22,7 @@ def check_learner_file(content: bytes) -> ExportFiles:
     For a torch module, the class names in the metadata say which output has the scores, even if the module also returns
     an argmax. A detector or any other file is treated like one that a user pushed (uploaded) to the model registry.
     """
-    proto = parse_model(content)
+    proto = clear_weights(parse_model(content))
     if proto.producer_name != "pytorch" or BOXES_KEY in model_metadata(proto):
         return check_pushed_file(content)
     files = check_onnx_file(content)

@@ -30,9 +30,10 @@ from fog_learning.models import module_blocks
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.pretrained.base_file import find_base, read_description
+from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, strip_source_info
+from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, restore_weights, serialize, strip_source_info
 from fog_learning.serving.export.probe import COMPARISON_BATCH_SIZES, TOLERANCE, ProbeSession, largest_difference
 from fog_learning.serving.export.result import ERROR_SUBJECT
 from fog_learning.serving.export.tracing import export_to_onnx
@@ -100,20 +101,22 @@ def write_module(
     weights = with_frozen_base(ERROR_SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
     module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
+    del weights
     try:  # a module that cannot be cut is a single block, called "all"
         block_names = module_blocks.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         block_names = ("all",)
     examples = module_blocks.probe_examples(module, spec.input_shape, 2)
     outputs = tuple(module(examples).shape[1:]) or (1,)
-    proto = _export_with_free_batch(_BlockInputRecorder(module, outputs, block_names[1:]).eval(), examples, spec.name)
+    recorder = _BlockInputRecorder(module, outputs, block_names[1:]).eval()
+    exported = serialize(_export_with_free_batch(recorder, examples, spec.name))
     _check_against_torch(
         lambda rows: module(*rows),
-        proto,
+        exported,
         spec,
         lambda size: [module_blocks.probe_examples(module, spec.input_shape, size)],
     )
-    output, *block_inputs = _insert_graph(writer, proto, [value])
+    output, *block_inputs = _insert_graph(writer, exported, [value])
     # `block_inputs` begins with the second block's, so each name is paired with the tensor that follows its block.
     writer.cut_points |= zip(block_names, block_inputs, strict=False)
     output_name = writer.add_cut_point(block_names[-1], output.name, outputs)
@@ -131,6 +134,7 @@ def write_pretrained(
     rng = torch.Generator().manual_seed(0)
     network = build_checked_module(ERROR_SUBJECT, with_weight_files(spec, files), weights, torch.float32, ()).eval()
     network.load_state_dict(weights)
+    del weights
     network.merge_adapters()
 
     def make_examples(size: int) -> list[Tensor]:
@@ -139,16 +143,23 @@ def write_pretrained(
             rows[1:, section.max_tokens // 2 :] = PADDING_TOKEN
         return [rows]
 
+    examples = {size: make_examples(size) for size in COMPARISON_BATCH_SIZES[:2]}
+    with torch.no_grad():
+        expected = {size: network(*rows) for size, rows in examples.items()}
+    flops = measure_as_one_block(network, spec.input_shape).flops
     proto = _export_with_free_batch(network, make_examples(2)[0], section.source)
+    for tensor in (*network.parameters(), *network.buffers()):  # torch's exporter keeps the network alive
+        tensor.data = tensor.new_empty(0)
+    exported = serialize(proto)
+    del proto
     _check_against_torch(
-        lambda rows: network(*rows), proto, spec, make_examples, COMPARISON_BATCH_SIZES[:2], PRETRAINED_TOLERANCE
+        lambda rows: expected[len(rows[0])], exported, spec, examples.__getitem__, [*examples], PRETRAINED_TOLERANCE
     )
     # The tokenizer comes from the base file, which holds the pretrained weights that training began with.
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
-    output = _insert_graph(writer, proto, [value])[0]
-    output_name = writer.add_cut_point("all", output.name, (spec.classes,))
-    return output_name, measure_as_one_block(network, spec.input_shape).flops
+    output = _insert_graph(writer, exported, [value])[0]
+    return writer.add_cut_point("all", output.name, (spec.classes,)), flops
 
 
 def write_multi_source_module(
@@ -173,24 +184,25 @@ def write_multi_source_module(
 
     names = [f"{INPUT}_{index}" for index in range(len(values))]
     dynamic_axes = [{0: torch.export.Dim.DYNAMIC} for _ in values]
-    proto = strip_source_info(
-        export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names)
-    )
-    _check_against_torch(module, proto, spec, make_examples)
+    proto = export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names)
+    exported = serialize(strip_source_info(proto))
+    _check_against_torch(module, exported, spec, make_examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         module(make_examples(2))
-    output = _insert_graph(writer, proto, values)[0]
+    output = _insert_graph(writer, exported, values)[0]
     output_name = writer.add_cut_point("all", output.name, (spec.classes,))
     return output_name, counter.get_total_flops() // 2  # two rows were counted
 
 
-def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
+def _insert_graph(writer: GraphWriter, exported: bytes, values: list[str]) -> list[ValueInfoProto]:
     """Add an exported module that takes these values as its inputs, and return its outputs."""
-    graph = compose.add_prefix_graph(proto.graph, "module/")
+    outline = ModelProto.FromString(without_weights(memoryview(exported), "", 0))
+    graph = compose.add_prefix_graph(outline.graph, "module/")
     for value, graph_input in zip(values, graph.input, strict=True):
         writer.node("Identity", [value], graph_input.name)
     writer.graph.node.extend(graph.node)
     writer.graph.initializer.extend(graph.initializer)
+    restore_weights(writer.graph, exported)
     return list(graph.output)
 
 
@@ -202,16 +214,16 @@ def _export_with_free_batch(module: nn.Module, example: Tensor, name: str) -> Mo
 
 def _check_against_torch(
     module: Callable[[list[Tensor]], Tensor],
-    proto: ModelProto,
+    exported: bytes,
     spec: ModelSpec,
     make_examples: Callable[[int], list[Tensor]],
     sizes: Sequence[int] = COMPARISON_BATCH_SIZES,
     tolerance: float = TOLERANCE,
 ) -> None:
-    session = ProbeSession(proto.SerializeToString())
+    session = ProbeSession(exported)
     for size in sizes:
         rows = make_examples(size)
-        feed = {info.name: tensor.numpy() for info, tensor in zip(proto.graph.input, rows, strict=True)}
+        feed = {name: tensor.numpy() for name, tensor in zip(session.dtypes, rows, strict=True)}
         actual = session.run(feed)[0].reshape(size, -1)
         with torch.no_grad():
             expected = module(rows).reshape(size, -1).numpy()

@@ -29,6 +29,7 @@ from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature
 from fog_common.wire.types import MAX_FLEET_ITEMS, Names, NonNegativeFloat
 from fog_learning.core.arrays import Array
 from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.class_output import find_class_output, move_to_front
 from fog_learning.serving.export.declarations import read_media_declaration
 from fog_learning.serving.export.scale import SCALE_INPUTS
@@ -36,7 +37,7 @@ from fog_learning.serving.inference.baseline_answers import baseline_outputs
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.flat_answers import locates_anomalies
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.serving.inference.onnx_sessions import runtime_session
+from fog_learning.serving.inference.onnx_sessions import runtime_session, session_options
 from fog_learning.serving.inference.session import SELF_TEST_STRING
 
 _RUNTIME_TYPE_NAMES: Final = {"FP16": "float16", "FP32": "float", "FP64": "double", "BYTES": "string"}
@@ -46,7 +47,8 @@ _DATATYPES: Final[dict[str, Datatype]] = {
 """The datatypes, keyed by onnxruntime's type names."""
 PROBE_ROWS: Final = 5
 LARGE_ROW_VALUES: Final = 500_000
-"""Larger rows, such as a detector's photos, are tried in batches of two, so that the trial keeps its time limit."""
+LARGE_FILE_BYTES: Final = 50_000_000
+"""Larger rows, such as a detector's photos, and larger models are tried in batches of two, to keep the time limit."""
 PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
 """The keys are the lengths tried for free axes, in order, until the model runs. Its value is the length for a second
 run, and comparing the two shows which output axes vary with the input.
@@ -65,8 +67,14 @@ class ProbeSession:
     """
 
     def __init__(self, content: bytes) -> None:
+        self.is_large = len(content) > LARGE_FILE_BYTES
         try:
-            self._session = runtime_session(content)
+            options = session_options(1)
+            # Otherwise the runtime holds the weights twice while it loads. Its release 1.23 lacks this method.
+            if self.is_large and hasattr(options, "add_external_initializers_from_files_in_memory"):
+                options.add_external_initializers_from_files_in_memory(["weights"], [content], [len(content)])
+                content = without_weights(memoryview(content), "weights", 0)
+            self._session = runtime_session(content, options=options)
             self.inputs = tuple(_tensor_spec("input", info) for info in self._session.get_inputs())
             self.outputs = tuple(_tensor_spec("output", info) for info in self._session.get_outputs())
             self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
@@ -236,7 +244,7 @@ def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) 
 def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
     """Whether a row's output is nearly the same when run alone, and exactly the same in a batch of other rows."""
     has_large_rows = any(prod(spec.concrete_shape(1, length)) > LARGE_ROW_VALUES for spec in session.inputs)
-    row_count = 2 if has_large_rows else PROBE_ROWS
+    row_count = 2 if has_large_rows or session.is_large else PROBE_ROWS
     batch = random_inputs(session, row_count, 0, length)
     try:
         batch_results = session.run(batch)

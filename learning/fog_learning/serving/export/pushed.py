@@ -41,7 +41,7 @@ from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model, req
 from fog_learning.serving.export.literals import parse_literal
 from fog_learning.serving.export.node_order import with_sorted_nodes
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
-from fog_learning.serving.export.screening import screen_model
+from fog_learning.serving.export.screening import clear_weights, screen_model
 from fog_learning.serving.export.suppression import has_suppression
 from fog_learning.serving.inference.scores import are_probabilities
 
@@ -111,10 +111,10 @@ def _find_label(graph: GraphProto, output: str) -> ModelLabel | None:
     elif origin.op_type in _LOOKUP_OPS and any(
         node.op_type == "ArgMax" for node in producer_chain(graph, origin.input[1])
     ):
-        tables = (numpy_helper.to_array(tensor) for tensor in graph.initializer if tensor.name == origin.input[0])
-        table = next(tables, None)
+        tables = (each for each in graph.initializer if each.name == origin.input[0] and len(each.dims) == 1)
+        table = next(map(numpy_helper.to_array, tables), None)
         # Labels may be booleans, integers or strings.
-        if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT":
+        if table is not None and table.dtype.kind in "biuOUT":
             values = tuple(table.tolist())
     if values is None:
         return None
@@ -186,16 +186,13 @@ def check_pushed_file(content: bytes) -> ExportFiles:
 def _check_file(content: bytes) -> ExportFiles:
     content = _with_declared_sizes(_without_zip_maps(content))
     files = check_onnx_file(content)
-    session = ProbeSession(content)
-    if not files.export.signature.batches and (squeezed := _squeezed_outputs(session, files.export.signature)):
-        content = _restore_batch_axis(content, squeezed)
-        files = check_onnx_file(content)
-        session = ProbeSession(content)
-    if not files.export.signature.batches and _has_batch_of_one_built_in(session, files.export.signature):
-        content = _with_batch_of_one(content)
-        files = check_onnx_file(content)
-        session = ProbeSession(content)
-    model = ModelProto.FromString(content)
+    signature = files.export.signature
+    if not signature.batches and (squeezed := _squeezed_outputs(ProbeSession(content), signature)):
+        files = check_onnx_file(content := _restore_batch_axis(content, squeezed))
+        signature = files.export.signature
+    if not signature.batches and _has_batch_of_one_built_in(ProbeSession(content), signature):
+        files = check_onnx_file(content := _with_batch_of_one(content))
+    model, session = clear_weights(parse_model(content)), ProbeSession(content)
     export = _describe_outputs(files.export, model, session)
     return replace(files, export=export if export.signature.detector else _with_detector(export, model, session))
 

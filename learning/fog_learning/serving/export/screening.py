@@ -133,8 +133,10 @@ def screen_model(content: bytes) -> tuple[int, int]:
     if not (model.HasField("graph") and model.opset_import):
         raise ConfigError("the file is neither an ONNX model nor the result of a job, or it is not complete")
     _check_tensors_and_ops(model)
+    del model  # the checker parses a copy of its own
     try:
         onnx.checker.check_model(content)
+        model = parse_model(content)
         if model.functions:
             model = inliner.inline_local_functions(model)
         if model.functions:
@@ -317,14 +319,24 @@ def _check_non_max_suppression(
         )
 
 
+def clear_weights(model: ModelProto) -> ModelProto:
+    """Drop the values of large tensors that can be neither shapes nor labels, and return a copy that is that small."""
+    for tensor in model.graph.initializer:
+        if (
+            tensor.dims[1:]
+            and prod(tensor.dims) > 1024
+            and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32)
+        ):
+            tensor.ClearField("raw_data")
+    return ModelProto.FromString(model.SerializeToString())
+
+
 def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int, int]:
     """Return the two sizes that `screen_model` reports. This clears the model's large weights in place."""
-    constant_bytes = 0
-    for tensor in model.graph.initializer:
-        constant_bytes += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
-        # Drop large weights, because shape inference copies the model.
-        if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):
-            tensor.ClearField("raw_data")
+    model = clear_weights(model)  # shape inference copies the model
+    constant_bytes = sum(
+        prod(each.dims) * helper.tensor_dtype_to_np_dtype(each.data_type).itemsize for each in model.graph.initializer
+    )
     del model.graph.value_info[:]
     for info in required_inputs(model.graph):
         for dim in info.type.tensor_type.shape.dim[:1]:

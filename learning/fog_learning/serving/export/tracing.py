@@ -176,7 +176,7 @@ def export_to_onnx(
     """Run torch's exporter and return the ModelProto. Raises ConfigError, whose message calls the module `title`."""
     try:
         with quiet_export(), _without_transformers_checks():
-            return torch.onnx.export(
+            program: Any = torch.onnx.export(
                 module,
                 example,
                 dynamo=True,
@@ -185,7 +185,11 @@ def export_to_onnx(
                 output_names=outputs,
                 dynamic_shapes=free_axes,
                 verbose=False,
-            ).model_proto
+            )
+        proto = program.model_proto
+        for weight in program.model.graph.initializers.values():  # the exporter's optimiser keeps its last graph alive
+            weight.const_value = None
+        return proto
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(_export_problem(error, title)) from None
 
