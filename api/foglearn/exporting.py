@@ -1,8 +1,8 @@
 """Submits export jobs, in which a node converts a version of a model in the registry to ONNX, so that it can be served.
 
-The coordinator makes simple float32 exports itself. A node has to do it when the export needs training data, torch or
-the user's own training code (a Learner). A version's `ref` is its name NAME:N, and its `card` describes the model. In a
-job's status, `line` is a one-line summary and `why` is the reason why the job ended.
+The coordinator makes float32 exports itself. A node has to do it when the export needs training data, the user's own
+code, or packages or memory that the coordinator lacks. A version's `ref` is its name NAME:N, and its `card` describes
+the model. In a job's status, `line` is a one-line summary and `why` is the reason why the job ended.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import math
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import UNSET
@@ -27,6 +26,7 @@ from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import mask_paths_and_numbers, printable
 from fog_learning.core.registry import METHODS
 from fog_learning.job.export_job import check_precision, export_job_spec
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
@@ -48,13 +48,15 @@ def ensure_export(
 
     Raises the errors of `export_job` and `run_export`.
     """
-    details = client.ask(ReadModel(model))
-    version = details.version
+    version = client.ask(ReadModel(model)).version
     card = version.card
-    # `pending` has the exports that the coordinator is still writing or checking.
-    if card is None or precision in (*version.exports, *details.pending):
+    if card is None or precision in version.exports:
         return version.ref
     check_precision(card, precision)
+    if precision == "float32" and coordinator_exports(client, version, log, timeout_s):
+        return version.ref
+    if precision in client.ask(ReadModel(version.ref)).pending:  # the coordinator is still writing or checking it
+        return version.ref
     if precision != "float32" or card.learner is not UNSET or needs_torch_to_export(card.model):
         log(f"{version.ref} has no {precision} export yet, so a node makes one")
         try:
@@ -70,15 +72,32 @@ def ensure_export(
     return version.ref
 
 
-def wait_for_export(client: Client, ref: str, precision: Precision, timeout_s: float | None) -> None:
-    """Have the coordinator export a version, and wait until it has done so, has failed, or `timeout_s` has passed."""
+def coordinator_exports(
+    client: Client, version: ModelVersion, log: Callable[[str], None], timeout_s: float | None
+) -> bool:
+    """Have the coordinator export a pretrained network in float32, and return whether it has. Raises TimedOut."""
+    if not (version.card and is_pretrained(version.card.model) and needs_torch_to_export(version.card.model)):
+        return False
+    log(f"asking the coordinator to export {version.ref}")
+    if reason := wait_for_export(client, version.ref, "float32", timeout_s):
+        log(reason)
+    elif "float32" not in client.ask(ReadModel(version.ref)).version.exports:
+        raise TimedOut(f"no export after {timeout_s:g} s; `fogctl model show {version.ref}` shows when there is one")
+    return not reason
+
+
+def wait_for_export(client: Client, ref: str, precision: Precision, timeout_s: float | None) -> str | None:
+    """Have the coordinator export a version, and wait for at most `timeout_s`. Return the reason if it fails."""
     deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
-    with suppress(FogError):  # the job's plan gives the reason
+    try:
         poll(
             client,
             ReadModel(ref, precision),
             lambda details: precision not in details.pending or time.monotonic() >= deadline,
         )
+    except FogError as error:
+        return str(error)
+    return None
 
 
 def roll_out(
@@ -110,21 +129,23 @@ def export_job(
     that was cut may go to its root's node instead. `has_named_data` says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
     spec = export_job_spec(version, precision, has_named_data)
-    if not choose_node:
-        return spec
-    card, status = version.card, _training_status(client, version)
+    card = version.card
     assert card is not None
+    needs_no_data = precision == "float32" and needs_torch_to_export(card.model) and not (card.scales or has_named_data)
+    without_data = export_job_spec(replace(version, data="", data_keys={}), precision) if needs_no_data else spec
+    if not choose_node:
+        return without_data
+    status = _training_status(client, version)
     tasks = status.tasks if status else ()
     nodes = client.ask(ListNodes()).nodes
     online = {node.node: node for node in nodes if node.state == ONLINE and not node.exclusion_reason}
     # If each node normalised its inputs differently, `scales` is keyed by the nodes that trained the version.
     name = min(online.keys() & (card.scales or {task.node for task in tasks if task.slot >= 0}), default=None)
-    needs_no_data = precision == "float32" and not (card.scales or has_named_data)
-    if status and needs_no_data and needs_torch_to_export(card.model) and _cuts_model(status):
+    if status and needs_no_data and _cuts_model(status):
         root = next((online.get(task.node) for task in tasks if task.role == METHODS[status.method].root), None)
         # A board that ran only some blocks may lack torch, or the memory for all of them.
         if root and (not name or (root.torch, root.memory_bytes) > (online[name].torch, online[name].memory_bytes)):
-            name, spec = root.node, export_job_spec(replace(version, data="", data_keys={}), precision)
+            name, spec = root.node, without_data
     if name:
         spec["nodes"]["select"] = {"names": [name]}
     return spec

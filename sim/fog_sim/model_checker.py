@@ -52,8 +52,8 @@ def _export_or_verify(check: CheckModel, store: FileStore, content: bytes) -> Ch
     card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
     try:
         files = export_source(content, check.card, store=store)
-    except Refused:  # it has a custom module, which only a node can export
-        return CheckOutcome(check, "sound", None, card)
+    except Refused as error:  # it needs torch, which a simulated coordinator lacks
+        return CheckOutcome(check, "unknown" if check.number else "sound", None, card, str(error))
     for file in files.contents.values():
         store.put(file)
     return CheckOutcome(check, "sound", files.export, card)

@@ -85,7 +85,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
     blocks = (blocks or _blocks_of_earlier_job(core, file)) if is_custom_model(file.model) else ()
     if reason := oversize_reason(file, method, blocks, core.node_table):
-        raise Refused(reason + _proposed_chain(core, file, blocks))
+        raise Refused(reason if method.gives_exports else reason + _proposed_chain(core, file, blocks))
     job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
     if reason := misfit_reason(now, job, file, method, core.node_table, core.models):
         raise Refused(reason)

@@ -14,12 +14,20 @@ from fog_coordinator.placement.node_selection import matching_nodes, nodes_lacki
 from fog_coordinator.planning import planner
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
+from fog_learning.job.base_weights import pinned_base_files
 from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
+from fog_learning.models import needs_torch_to_export
+
+EXPORTER_BYTES, WEIGHT_COPIES, RESULT_COPIES = 400_000_000, 5, 2
+"""What a node's export takes: torch with its exporter, copies of all weights, and further ones of those trained."""
 
 
 def oversize_reason(file: JobFile, method: Method, blocks: planner.BlockReports, nodes: Iterable[Node]) -> str | None:
     """Compare a task's need with all the memory of the known nodes with data. `resources.memory_mb` overrules this."""
+    if method.gives_exports and not file.resources.memory_mb:
+        return _oversize_export_reason(file, matching_nodes(file.nodes, nodes))
     is_network = method.reads_data and file.learner is UNSET and not (file.fits_from_sums or file.trains_with_numpy)
     if not is_network or method.segments or method.serves or file.models or file.resources.memory_mb:
         return None
@@ -45,4 +53,21 @@ def oversize_reason(file: JobFile, method: Method, blocks: planner.BlockReports,
     return (
         f"the model fits no node: a {role} needs {estimate} {need / 1e6:.0f} MB, "
         f"and the largest node with data, {largest}, has {sizes[largest] / 1e6:.0f} MB; {PROPOSED_CUT}"
+    )
+
+
+def _oversize_export_reason(file: JobFile, nodes: Iterable[Node]) -> str | None:
+    """An export holds the whole model, even if a chain has trained it."""
+    model, sizes = registered_model(file), {node.node: node.profile.memory_bytes for node in nodes}
+    if not (model and model.card and model.source and needs_torch_to_export(model.card.model) and sizes):
+        return None
+    files = (model.source, *pinned_base_files(model.card.model).values())
+    need = EXPORTER_BYTES + WEIGHT_COPIES * max(each.size_bytes for each in files) + RESULT_COPIES * files[0].size_bytes
+    largest = max(sorted(sizes), key=sizes.__getitem__)
+    if not all(sizes.values()) or need <= sizes[largest]:
+        return None
+    return (
+        f"a node needs about {need / 1e6:.0f} MB to export {model.registry}, and {largest} has "
+        f"{sizes[largest] / 1e6:.0f} MB; run an agent with the model's libraries and code on a larger machine, such as "
+        f"this one, and then `fogctl model export {model.registry} --precision {model.precision} --node NAME`"
     )

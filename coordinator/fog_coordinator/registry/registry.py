@@ -25,6 +25,7 @@ from fog_coordinator.registry.export_queue import CheckQueue
 from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalTables
 from fog_learning.job.export_job import check_precision
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models import MODELS, needs_torch_to_export
 
 MAX_TOMBSTONES: Final = 100
@@ -53,7 +54,7 @@ def weights_only_message(version: ModelVersion) -> str:
 
 
 def needs_torch(version: ModelVersion) -> bool:
-    """Whether exporting the version needs torch or the user's code, so that only a node can do it."""
+    """Whether exporting the version needs torch or the user's code, so that a node may have to do it."""
     return version.card is not None and (needs_torch_to_export(version.card.model) or version.card.learner is not UNSET)
 
 
@@ -183,7 +184,9 @@ class ModelRegistry:
                 check_precision(version.card, precision)
             except ConfigError as error:
                 return MissingExport(f"{version.ref} has no {precision} export: {error}")
-        if precision != "float32" or needs_torch(version):
+        if precision != "float32" or (
+            needs_torch(version) and not (version.card and is_pretrained(version.card.model))
+        ):
             failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
             return MissingExport(
                 f"{version.ref} has no {precision} export{failed}; "

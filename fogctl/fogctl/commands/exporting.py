@@ -98,7 +98,7 @@ def export(
     """
     from fog_learning.models import needs_torch_to_export
     from fog_learning.serving.export.plan import NO_INT8_MESSAGE
-    from foglearn.exporting import run_export
+    from foglearn.exporting import coordinator_exports, run_export
     from foglearn.projects import ship_projects
 
     for name in precision or ():
@@ -139,6 +139,9 @@ def export(
             learner_override = ship_projects(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
             if not precision:  # redo the existing exports too, so that all precisions come from the same code
                 to_export = [name for name in supported_precisions if name == "float32" or name in version.exports]
+        is_plain = "float32" in to_export and not (on or sets)
+        if is_plain and coordinator_exports(client, version, session.out.note, at_most):
+            to_export.remove("float32")
         specs = {
             name: _export_job_spec(client, version, name, on or (), sets, learner_override)
             for name in to_export

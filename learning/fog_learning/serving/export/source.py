@@ -13,11 +13,12 @@ the inputs and outputs, and its `own_scale` says that the model takes each node'
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
-from onnx import ModelProto
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file
@@ -26,17 +27,18 @@ from fog_common.wire.serving.deployment import ExitHead, Export
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
-from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.job.pretrained import Pretrained, frozen_base_of
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
 from fog_learning.serving.export.blocks import cut_into_blocks
 from fog_learning.serving.export.files import ExportFiles, build_export_files, check_onnx_file, with_blocks
 from fog_learning.serving.export.frozen_base import export_with_base
-from fog_learning.serving.export.graph import BlockModel, GraphWriter
+from fog_learning.serving.export.graph import BlockModel, GraphWriter, parse_model
 from fog_learning.serving.export.learner_file import check_learner_file
 from fog_learning.serving.export.plan import degradation_problem
 from fog_learning.serving.export.pushed import check_pushed_file
 from fog_learning.serving.export.result import ERROR_SUBJECT, build_result_model
+from fog_learning.serving.export.screening import clear_weights
 
 MAX_NOTES: Final = 10
 """The most notes that are taken from a node's export."""
@@ -78,6 +80,14 @@ def export_source(
     return with_blocks(files, {})
 
 
+def export_network(content: bytes, card: ModelCard, section: Pretrained, base: Path) -> ExportFiles:
+    """Export a fine-tuned pretrained network, which needs torch but runs no user's code. Raises ConfigError."""
+    from fog_learning.serving.export.module import write_pretrained
+
+    write = partial(write_pretrained, section, {section.source: str(base)})
+    return build_export_files(build_result_model(content, card, write))
+
+
 def verify_node_export(node_export: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
     """Verify a node's export of a result, and return it with the signature, blocks and memory that are made here.
 
@@ -111,10 +121,9 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         for content in files.contents.values():
             store.put(content)
         return _with_exit_table(files.export, node_export)
-    content = load_file(store, node_export.whole)
-    measured = check_onnx_file(content).export
-    actual = ModelProto.FromString(content)
-    expected = model.proto
+    model = replace(model, proto=clear_weights(model.proto))
+    measured = check_onnx_file(load_file(store, node_export.whole)).export
+    actual, expected = clear_weights(parse_model(load_file(store, node_export.whole))), model.proto
     # Only the node has the pretrained model's file, from which the tokenizer comes.
     actual_metadata = [prop for prop in actual.metadata_props if prop.key != "tokenizer" or not measured.signature.text]
     actual_interface = (actual.graph.input, actual.graph.output, actual_metadata)

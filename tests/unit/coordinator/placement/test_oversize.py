@@ -10,10 +10,14 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.plans import PROPOSED_CUT
 from fog_common.wire.api.requests import PlanJob
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.control.preflight_findings import BlockReport
+from fog_common.wire.serving.deployment import StoredFile
+from fog_learning.job.export_job import export_job_spec
 from fogctl.show.chain import chain_lines
 from support.stand_ins import CoordinatorWorld, FakeNode
 
@@ -129,3 +133,14 @@ def test_the_plan_says_why_batches_stay_whole():
     assert header.lower().split() == ["part", "nodes", "layers", "needs"]
     assert front.split()[:3] == ["front", "pi-1", "stem"]
     assert sentence == "wire float32; whole batches, because body.norm mixes the rows of a batch"
+
+
+def test_an_export_that_fits_no_chosen_node_is_refused_with_its_memory_and_a_command():
+    world = fleet(Sized("pi-1"))
+    card = ModelCard(job="big", model=CUSTOM["model"])
+    version = world.core.models.add(ModelVersion(name="big", source=StoredFile("a" * 64, 135_000_000), card=card))
+    spec = export_job_spec(version, "float32")
+    reply = world.ask("job.plan", spec=spec | {"nodes": {"count": 1, "select": {"names": ["pi-1"]}}})
+    assert reply.exit_code == 4 and "needs about 1345 MB to export big:1, and pi-1 has 600 MB" in reply.error
+    assert reply.error.endswith("`fogctl model export big:1 --precision float32 --node NAME`")
+    assert world.ask("job.plan", spec=spec | {"nodes": {"count": 1, "select": {"names": ["cloud-1"]}}}).exit_code == 0
