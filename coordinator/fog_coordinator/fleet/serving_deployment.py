@@ -88,9 +88,12 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
 def _segment_deployment(serving: ServingJobState, split_state: SplitState, task: str) -> Deployment:
     """Return the deployment of a helper: the job's version, and every other version that its entries use it for."""
 
+    crowded_out = serving.crowded_out(task)
+
     def with_split(served: ServedVersion) -> Release:
+        split = split_state.segment_split(task, served.version, served.export)
         # `release` takes a node's name to look up that node's input scaling, which a helper does not need.
-        return replace(served.release(""), split=split_state.segment_split(task, served.version, served.export))
+        return replace(served.release(""), split=replace(split, chains=()) if served.version in crowded_out else split)
 
     # For each helper and version, `index.chains` has the sequences of tasks that send requests through that helper.
     other_releases = tuple(

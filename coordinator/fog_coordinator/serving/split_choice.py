@@ -237,10 +237,11 @@ class CutChooser:
             self._change_chain(choice, served, best, broken_reason)
             choice.reason = "" if best is not None else printable(self._no_chain_reason(served.export, problems), 1000)
             choice.awaits_helper = awaits_helper
+            others_fit = not problems and any(each.chain for each in self._cuts.versions.values())
             failed = (
                 best is None
                 and not choice.awaits_helper
-                and (not problems or any(self._load_failure(task, served.version) for task in problems))
+                and (others_fit or any(self._load_failure(task, served.version) for task in problems))
             )
             # `attempt` rises with each rollout of a version, and with each retry of one.
             choice.failed_attempt = self._serving.attempt if failed else None

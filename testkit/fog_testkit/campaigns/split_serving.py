@@ -39,6 +39,7 @@ from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_common.wire.serving.deployment import Deployment
 from fog_common.wire.serving.split import SegmentChain
 from fog_coordinator.state.serving.served import ServingJobState
+from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.messages import InferRequest, InferTensor, InferTensors
 from fog_learning.serving.inference.split_messages import MAX_BATCHES_IN_FLIGHT
 from fog_sim.faults import Fault, FaultKind, Schedule, random_schedule
@@ -86,6 +87,12 @@ MAX_PENDING_MESSAGES: Final = 8 * MAX_BATCHES_IN_FLIGHT
 
 def has_mild_faults(seed: int) -> bool:
     return seed % 3 == 0
+
+
+def has_small_nodes(seed: int) -> bool:
+    """Whether no node has room for more than three of the four blocks, so that rollouts compare and swap in place."""
+    method = method_section(seed)
+    return method["cut"] == "auto" and not method["fallback"] and not has_mild_faults(seed)
 
 
 def split_schedule(seed: int) -> Schedule:
@@ -259,6 +266,9 @@ class SplitServingRun(ServingRun):
     def _new_world(self, seed: int, sealed: bool) -> Simulation:
         world = Simulation(NODES, FLEET, standin_backend, seed=seed, sealed=sealed)
         world.nodes[PRIVATE_ENTRY].profile = replace(world.nodes[PRIVATE_ENTRY].profile, rows=ROW_POLICIES)
+        memory = SERVING_WORKER_BYTES + int(3.8 * BLOCK_BYTES)
+        for node in world.nodes.values() if has_small_nodes(seed) else ():
+            node.profile = replace(node.profile, memory_bytes=memory, memory_free_bytes=memory)
         return world
 
     def _new_clients(self, good_versions: Mapping[int, bytes]) -> ClientOracle:

@@ -101,6 +101,20 @@ class ServingJobState(Struct):
         compares = self.rollout is not None and self.rollout.versions_for(node).shadow
         return joint_memory_bytes(blocks) + compares * max(streaming_bytes(export) for export, _ in blocks)
 
+    def crowded_out(self, helper: str) -> set[int]:
+        """Return the versions that a helper must not load, because its entries differ and it lacks room for both."""
+        split_state, rollout = self.split_state, self.rollout
+        if split_state is None or rollout is None or len(split_state.index.chains.get(helper, ())) < 2:
+            return set()
+        held = {
+            each.version: (each.export, split_state.loaded_blocks(helper, each.version, each.export))
+            for each in self.all_versions
+        }
+        versions = {version for version, (_, blocks) in held.items() if blocks}
+        if len(versions) < 2 or joint_memory_bytes(held.values()) <= split_state.capacities.get(helper, 0):
+            return set()
+        return versions - {rollout.new_version if rollout.phase == "switching" else rollout.stable_version}
+
     @property
     def is_cut(self) -> bool:
         return self.split_state is not None and self.split_state.plan.is_cut
