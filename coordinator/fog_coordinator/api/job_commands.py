@@ -1,8 +1,7 @@
 """The coordinator's handlers for operators' requests to submit, stop, cancel, pause, resume and remove a job.
 
 Each checks whether the request is allowed in the job's state, raises Refused if not, and otherwise has the `Core` (the
-coordinator's state machine) make the change. A repeated request has no further effect. A job either trains a model or
-`serves` one. A job's `digest` is the hash that names the stored file with its final weights.
+coordinator's state machine) make the change. A repeated request has no further effect.
 """
 
 from __future__ import annotations

@@ -1,13 +1,4 @@
-"""Builds the status of a serving job and its nodes, which the coordinator shows to operators. It changes nothing.
-
-An *assignment* places one of the job's tasks on a node, which makes that node a *member*. The job is *placed* while it
-occupies nodes. Its `pinned_model` is the (name, version) that it was submitted with, and an *export* is a version as
-ONNX files of one precision. `exits` are the model's early exits, and a `row` is one input of a request.
-
-When a model is split (*cut*) over nodes, an *entry* node takes the requests and *helper* nodes compute the later
-blocks. The job's `roster` lists the entry nodes, and a helper's assignment has a negative `slot`. A *chain* is the
-sequence of nodes that a request passes through.
-"""
+"""Builds the status of a serving job and its nodes, which the coordinator shows to operators. It changes nothing."""
 
 from __future__ import annotations
 
@@ -323,12 +314,7 @@ def _lacks_chain(job: Job, node: Node) -> bool:
 
 
 def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | None:
-    """Describe how the model is split for requests that enter at this node, or return None if it is not split.
-
-    `taken` is the chain in use, and `chosen` the one that the coordinator wants. `row_s`, `row_j` and `row_bytes` are
-    the predicted seconds, joules and bytes for one row. `settled` means that the two chains are the same, and that the
-    measurements for the choice are complete.
-    """
+    """Describe how the model is split for requests that enter at this node, or return None if it is not split."""
     serving = job.serving
     task = job.assignment_index.on_node(node.node)[0].task
     split = report.split
@@ -350,7 +336,10 @@ def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | 
     row_s, row_j, row_bytes = (
         choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
     )
+    is_needed = choice is not None and not split_state.fits_all_blocks(task, export)
+    idle = set(split_state.entries[task].helpers) - set(chosen_chain.tasks) if chosen_chain and is_needed else ()
     return ModelSplitInfo(
+        spares=tuple(each.node for each in job.assignment_index.without_slot if each.task in idle) or UNSET,
         taken="" if active_chain is None else describe_chain(job, active_chain, export),
         chosen="" if chosen_chain is None else describe_chain(job, chosen_chain, export),
         settled=chosen_chain is not None and active_chain == chosen_chain and (choice is None or choice.measured),

@@ -1,9 +1,6 @@
 """Decides how versions and exports enter the model registry, and when old versions are removed. Does no I/O.
 
-A version, referred to as `NAME:N`, is the result of a job or a file that an operator (a user of the fleet) has pushed.
-An export is a version converted to ONNX. Pushed files, and exports that nodes have made, count only after a child
-process has checked them. Changes go to the journal, the coordinator's database, through a queue of effects: the I/O
-that the caller carries out.
+Pushed files, and exports that nodes have made, count only after a child process has checked them.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The coordinator's model registry: versions by name and number, with their tags and exports. Does no I/O.
 
-A version, referred to as `NAME:N`, is a trained model, pretrained base weights, or a module (model code without
-weights). An export is a version converted to ONNX files of one precision. A child process writes or validates exports,
-in tasks called checks. The registry is loaded from the journal, the coordinator's database, and puts its writes into a
-queue of effects that the caller carries out.
+It is loaded from the journal, and puts its writes into a queue of effects that the caller carries out.
 """
 
 from __future__ import annotations

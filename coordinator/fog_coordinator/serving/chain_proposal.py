@@ -84,11 +84,11 @@ def misfit_reason(
         trial = new_job(changed, method, job_spec(changed), id="plan", user="", token="", submitted_at=0.0)
         trial.serving, trial.sealed = new_serving_state(changed, models, start=False), table.seals_jobs
         trial.apply_job_file(changed, method)
-        assign_first_nodes(trial, changed, method, table, ())
+        refusal = assign_first_nodes(trial, changed, method, table, ())
         outcomes = choose_chains(now, trial, changed, method, table).values()
         if len(chains := [chain for chain, _ in outcomes if chain]) == len(entries):
             proposal = PROPOSED_CHAIN.format(nodes=",".join(entries), cut=cut)
             return f"{problem}. It fits as a chain: {'; '.join(chains)}. {proposal}"
-        if len(entries) == len(outcomes) == 1 and (reason := max(outcomes)[1]) not in problem:
+        if len(entries) == 1 and (reason := refusal or "".join(reason for _, reason in outcomes)) not in problem:
             failure = failure or f". With `--node {entries[0]} --cut {cut}`, {reason}"
     return problem + failure

@@ -83,10 +83,7 @@ def _already_served_message(job: Job, version: ModelVersion) -> str:
 
 
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
-    """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed.
-
-    An entry of the job table holds a job's state (`job`), its parsed job file and its method.
-    """
+    """Advance the queued and waiting serving jobs, and yield (job, log line) for each whose state or reason changed."""
     pending = (entry for entry in fleet_state.job_table if entry.job.serves and entry.job.state in (WAITING, QUEUED))
     for entry in sorted(pending, key=lambda entry: entry.job.order):
         job = entry.job

@@ -4,9 +4,6 @@ Every eligible node that the job file selects gets an assignment, a task of the 
 keeps the assignment while it is offline, because it may still answer local requests. If the job sets `nodes.count`, a
 spare node replaces one that is being drained, refuses the job or stays offline for long. A job with sources (cameras and
 sensors) takes only nodes that have one of them, and a node that loses its last one leaves.
-
-The nodes that take requests are numbered by their slot, and `job.roster` lists them in that order. Their tasks have the
-role (kind of task) `method.root`. A helper, which only computes part of a split model, has the slot -1.
 """
 
 from __future__ import annotations

@@ -404,7 +404,7 @@ class CutChooser:
         assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
-        silent_s = self._now - node.last_heartbeat_at
+        silent_s = self._now - node.last_message_at  # most heartbeats of a quiet node are empty
         if silent_s > self._node_table.min_offline_after_s - SILENCE_MARGIN_S and not node.slow_heartbeats:
             return "has fallen silent"
         if not served.export.borders:

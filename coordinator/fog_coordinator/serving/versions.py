@@ -1,9 +1,4 @@
-"""Turns a model version in the registry into the `ServedVersion` that a serving job gives its nodes. Does no I/O.
-
-That consists of the version's export (its ONNX files of one precision), its early exits and, if each node scaled its
-own training data (`own_scale`), the input scaling of every node. A job's plan is the parsed `method` section of its job
-file. Its `CutKeys` say where to cut the model between nodes, and which exits to use.
-"""
+"""Turns a model version in the registry into the `ServedVersion` that a serving job gives its nodes. Does no I/O."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """`fogctl model` manages the coordinator's registry, which keeps numbered versions (NAME:N) of models.
 
-A version holds a "result" (the weights that a job has trained), an ONNX file, plain pretrained weights, or a "module"
-(a signed Python file that defines a model). Its "exports" are its ONNX files, one set for each precision. A Learner is
-the user's own training class, and its "project" is its folder of code. The options --trained-on, --scale and --model
-supply what results of format version 1 did not store.
+The options --trained-on, --scale and --model supply what results of format version 1 did not store.
 """
 
 from __future__ import annotations
@@ -82,7 +79,6 @@ def pull(
     from foglearn import registry
     from foglearn.result import check_folder
 
-    # A block is a group of layers, and a side head is a classifier on an inner block, for early exit.
     out = out.expanduser()
     check_folder(out)
     with session.client() as client:

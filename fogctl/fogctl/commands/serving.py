@@ -1,9 +1,4 @@
-"""`fogctl serve` starts a job in which nodes answer requests with a model from the coordinator's registry.
-
-Nodes are selected by name, label, tier (thing, edge, fog or cloud) or site (their local network). A model consists of
-named blocks of layers, and can be "cut" after a block so that other nodes compute the rest. A side head is a classifier
-after a block, which lets a request exit early.
-"""
+"""`fogctl serve` starts a job in which nodes answer requests with a model from the coordinator's registry."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Formats the nodes of a job that serves a model, and example requests to them, for the terminal.
-
-A model may be split between its blocks of layers. An entry node then takes the requests, and helper nodes run the later
-blocks. An early exit lets a sample stop after a block if the prediction there is confident enough. The model's
-signature describes its inputs and outputs.
-"""
+"""Formats the nodes of a job that serves a model, and example requests to them, for the terminal."""
 
 from __future__ import annotations
 
@@ -108,12 +103,7 @@ def provider_text(provider: str, note: str) -> str:
 
 
 def cut_lines(serving: ServingInfo) -> list[str]:
-    """Describe the job's early exits, and how each entry node splits the model.
-
-    A node's `cut` names the chain of nodes that its requests pass now (`taken`), and the one that the coordinator has
-    `chosen`. It is `settled` once they agree and the measurements on which the choice rests are complete. `row_s`,
-    `row_j` and `row_bytes` are the estimated seconds, joules and bytes for one sample.
-    """
+    """Describe the job's early exits, and how each entry node splits the model."""
     lines = [
         (
             f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, "
@@ -128,6 +118,8 @@ def cut_lines(serving: ServingInfo) -> list[str]:
         parts = [cut.taken or "no chain"]
         if cut.chosen not in ("", cut.taken):
             parts.append(f"chosen: {cut.chosen}")
+        if cut.spares:
+            parts.append(f"spare: {', '.join(cut.spares)}")
         if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
             parts.append(
                 f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, "

@@ -1,15 +1,13 @@
 """Formats the model versions in the coordinator's registry for `fogctl model list` and `fogctl model show`.
 
-A version, written NAME:N, is the result of a training job, a file that a user pushed, or a module (the Python code of a
-model, without weights). Its exports are the ONNX files for serving, one set for each precision. An export has a
-signature, which describes its inputs and outputs, and may be divided into blocks of layers that can run on different
-nodes. A "fact" here is a pair of a name and a text, and is not printed if the text is empty.
+A "fact" here is a pair of a name and a text, and is not printed if the text is empty.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -21,6 +19,7 @@ from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
 from fog_learning.data.requests.served_columns import describe_column_order, format_names
+from fog_learning.serving.inference.split_settings import block_flops
 from fogctl.show.baselines import baseline_rows
 from fogctl.show.output import (
     align_columns,
@@ -87,6 +86,8 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
             ("export", "size", "blocks", "lost against float32"), export_rows, optional_columns=("blocks",), indent="  "
         )
     for name, export in version.exports.items():
+        if len(export.borders) > 1:
+            yield f"  {name}: {_cuts_text(export)}"
         if export.exits:
             yield f"  {name}: {_early_exits_text(version.ref, export)}"
     for name, learner_section in (version.exported_with or {}).items():
@@ -232,6 +233,16 @@ def _precision_loss_text(export: Export) -> str:
     if text := ", ".join(losses) + sample_text:
         return text
     return "-" if export.precision == "float32" else "not measured"
+
+
+def _cuts_text(export: Export) -> str:
+    """Name the blocks, and those after which half and each quarter of the work is done."""
+    names, work = list(export.borders), list(accumulate(block_flops(export)))
+    if len(names) <= 8:
+        return f"blocks {', '.join(names)}"
+    cuts = [min(zip((abs(done - work[-1] * at / 4) for done in work), names[:-1], strict=False))[1] for at in (1, 2, 3)]
+    quarters = ",".join(dict.fromkeys(cuts))
+    return f"blocks {names[0]} to {names[-1]}; `--cut {cuts[1]}` halves the work, and `--cut {quarters}` quarters it"
 
 
 def _early_exits_text(ref: str, export: Export) -> str:

@@ -8,11 +8,12 @@ from math import prod
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
-from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_common.wire.serving.deployment import CutPoint, ServedColumn, Signature, TensorSpec
 from fogctl.jobfile import read_job_spec
 from fogctl.serving_job import serving_spec
 from fogctl.show.servers import example_request_lines
@@ -109,3 +110,14 @@ def test_serve_and_model_show_name_the_order_of_the_columns():
         for line in version_lines(ModelDetails(now=0.0, version=standin_version(b"m", signature=signature)))
     }
     assert {f"columns {order}", "times at", "optional mode"} <= shown
+
+
+def test_model_show_names_the_cuts_that_halve_and_quarter_the_work():
+    version = standin_version(b"m")
+    export = version.exports["float32"]
+    work = [6.0, *[1.0] * 18]
+    borders = {f"b{at}": CutPoint(export.signature.outputs[0], flops) for at, flops in enumerate(work, 1)}
+    details = ModelDetails(now=0.0, version=replace(version, exports={"float32": replace(export, borders=borders)}))
+    assert "blocks b1 to b19; `--cut b7` halves the work, and `--cut b1,b7,b13` quarters it" in "".join(
+        version_lines(details)
+    )

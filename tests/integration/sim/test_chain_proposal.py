@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import io
 import re
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.api.requests import PlanJob
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.requests import ListJobs, PlanJob, StartLoop
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
+from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Export, SessionMemory
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.split_settings import NO_CUT_POINTS, crossing_before
 from fog_sim.shape import NodeSpec
+from support.loops import LOOP
 from support.operated import spec as training_job
 from support.serving import serving_job
-from support.split import SplitWorld, cnn, is_correct_answer, picture_request
+from support.split import SHAPE, SplitWorld, cnn, is_correct_answer, picture_request
+from support.terminal import Terminal
 
 MB = 10**6
 BOARDS = ("pi-1", "pi-2", "pi-3", "pi-4")
@@ -44,7 +50,8 @@ def boards(
         node.profile = replace(
             node.profile, memory_bytes=size, memory_free_bytes=size, **(pi_1 if name == "pi-1" else {})
         )
-    world.add_export(replace(cnn(), export=export or large_export()))
+    card = ModelCard(job="m", model=LOOP["job"]["model"], inputs=Inputs(SHAPE, (0.0,), (1.0,)))
+    world.coordinator.add_export("m", export or large_export(), cnn().contents.values(), card=card)
     world.wait(3.0)
     return world
 
@@ -71,6 +78,7 @@ def test_the_proposed_chain_is_the_one_that_answers(spec: dict[str, Any], proble
     world.submit(job("auto", *nodes.split(",")))
     world.wait_until(lambda: all(world.cut(node).settled for node in nodes.split(",")))
     assert f"as a chain: {'; '.join(world.cut(node).taken for node in nodes.split(','))}. " in refusal
+    assert (world.cut(nodes[:4]).spares or ()) == (("pi-4",) if len(nodes) == 4 else ())
     assert is_correct_answer(picture_request(), world.infer(nodes[:4], picture_request()))
 
 
@@ -156,3 +164,41 @@ def test_the_memory_of_a_training_job_is_waited_for() -> None:
     node.profile = replace(node.profile, memory_free_bytes=4000 * MB)
     world.request("job.cancel", job="a")
     world.wait_until(lambda: world.cut().settled)
+
+
+def test_a_quiet_board_is_proposed_between_its_full_heartbeats() -> None:
+    world = boards()
+    for _ in range(30):
+        world.wait(1.0)
+        assert "It fits as a chain" in world.expect_refusal("job.plan", spec=job())
+
+
+def test_the_entry_is_the_board_that_has_the_source() -> None:
+    signature = replace(cnn().export.signature, declared_image=ImageInput(size=(12, 12), channels=1))
+    world = boards(export=replace(large_export(), signature=signature))
+    world.nodes["pi-3"].profile = replace(world.nodes["pi-3"].profile, sources={"belt": "rtsp"})
+    world.inject_fault("kill_agent", "pi-3")
+    world.wait(10.0)
+    assert "`--node pi-3 --cut auto`" in world.expect_refusal("job.plan", spec=job(sources=["belt"]))
+
+
+@pytest.mark.parametrize(("answer", "code"), [(None, 4), ("n\n", 130), ("\n", 0)])
+def test_serve_asks_at_a_terminal_and_otherwise_starts_nothing(
+    answer: str | None, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = boards()
+    terminal = Terminal(monkeypatch, 200, world)
+    keyboard = io.StringIO(answer)
+    keyboard.isatty = lambda: answer is not None
+    monkeypatch.setattr("sys.stdin", keyboard)
+    terminal.run_commands("serve m --on tier=edge", request_delay_s=0.5, code=code)
+    assert len(world.coordinator.ask(ListJobs()).jobs) == (code == 0)
+    if code == 0:
+        assert "pi-1: c1 on pi-1, c2 on pi-2, f1 to head on pi-3; spare: pi-4" in terminal.screens[0][1]
+
+
+def test_a_loop_starts_on_a_chain() -> None:
+    world = boards()
+    world.submit(job("auto", "pi-1"))
+    world.wait_until(lambda: world.cut().settled)
+    assert world.request(StartLoop.command, model="m", spec=LOOP)["model"] == "m"

@@ -42,6 +42,8 @@ class ModelSplitInfo(Struct, frozen=True, kw_only=True):
     rows: int = 0
     early_rows: int = 0
     """How many of the `rows` since the worker started have ended at an early exit."""
+    spares: tuple[str, ...] | UnsetType = UNSET
+    """The nodes that would take over a lost stage, if the entry has no fallback."""
 
 
 class ServingNodeInfo(Struct, frozen=True, kw_only=True):
