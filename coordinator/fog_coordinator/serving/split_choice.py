@@ -19,20 +19,20 @@ model version. The version's export is its ONNX form, whose `borders` has one it
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import permutations
 from typing import Final
 
 from msgspec.structs import replace
 
 from fog_common.ids import TIERS
 from fog_common.wire.serving.deployment import Export
-from fog_common.wire.serving.split import MAX_HOPS, Hop, SegmentChain, SplitState
+from fog_common.wire.serving.split import MAX_HOPS, SegmentChain, SplitState
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
 from fog_coordinator.planning.paced_chain import has_paced_chain, paced_hops
 from fog_coordinator.serving.chain_refusal import WAITS, no_chain_reason
+from fog_coordinator.serving.chain_room import fit_together, share_memory, with_spares
 from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -43,17 +43,18 @@ from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure
 from fog_learning.job.sections import PlacementSection
-from fog_learning.serving.inference.split_settings import AUTO, blocks_memory_bytes, carries_inputs, joint_memory_bytes
+from fog_learning.serving.inference.split_settings import AUTO, blocks_memory_bytes, carries_inputs
 
 MAX_MEASUREMENT_WAIT_S: Final = 60.0
 """The longest that a first chain waits for measurements."""
-MAX_START_WAIT_S: Final = 20.0
-"""The longest that a first chain without a fallback waits for the workers of all its possible helpers."""
+MAX_START_WAIT_S: Final = 12.0
+"""The longest that an entry without a fallback waits for its helpers' workers, before it gets a chain without them."""
 RETRY_S: Final = 30.0
 """How long a helper's failure to load a version is remembered."""
 SILENCE_MARGIN_S: Final = 2.0
 """A silent helper is given up this long before the earliest time at which its node could count as offline."""
 STARTING_REASON: Final = "its worker does not run yet"
+ENDED_REASON: Final = "its worker has ended"
 EMPTY_REPORT: Final = SplitState()
 
 
@@ -146,7 +147,9 @@ class CutChooser:
             del choice.older_chains[:-MAX_OLDER_CHAINS]
             if version not in assigned_versions and not choice.older_chains:
                 del cuts.versions[version]
-        self._share_memory(assigned_versions)
+        compares = serving.rollout is not None and serving.rollout.versions_for(self._node.node).shadow
+        streams = compares and not self._split_state.fits_all_blocks(self._task, serving.active.export)
+        share_memory(serving, cuts, self._node.node, streams, self._report)
         in_use = {hop.task for choice in cuts.versions.values() for chain in choice.chains for hop in chain.hops}
         self._pool.entry_counts.subtract(cuts.helpers)
         cuts.helpers = self._sort_by_tier({*shortlist, *in_use})
@@ -201,23 +204,21 @@ class CutChooser:
         cost_model = self._cost_model(served, usable)
         is_tight = not any(self._split_state.fits_all_blocks(each.task, served.export) for each in usable)
         is_auto = self._split_state.plan.cut == AUTO
-        best = (
-            None
-            if is_auto and is_tight and self._placement.objective not in ("bytes", "energy")
-            else cost_model.best_chain()
-        )
+        seeks_pace = is_auto and is_tight and self._placement.objective not in ("bytes", "energy")
+        best = None if seeks_pace else cost_model.best_chain()
         choice.is_paced = is_auto and best is None
         broken_reason = None
         if current is not None:
             broken_reason = self._policy_refusal(current) or self._first_problem(current, problems)
         awaits_helper = STARTING_REASON in problems.values()
         if (current is None or broken_reason) and not self._split_state.fits_all_blocks(self._task, served.export):
-            is_patient = awaits_helper and current is None and self._now < choice.first_chosen_at + MAX_START_WAIT_S
-            best = (
-                None
-                if is_patient and is_auto
-                else self._chain_without_fallback(choice, served, cost_model, usable, best)
-            )
+            # A worker that starts, or restarts on a node that has its blocks, is worth a short wait.
+            lost = [problems[task] for task in problems if current is None or task in current.tasks]
+            restarts = awaits_helper if current is None else {STARTING_REASON, ENDED_REASON}.issuperset(lost or [""])
+            waits = is_auto and restarts and self._now < choice.first_chosen_at + MAX_START_WAIT_S
+            best = self._chain_without_fallback(choice, served, cost_model, usable, waits)
+        elif choice.is_paced:
+            choice.first_chosen_at = self._now
         measured = (
             choice.measured
             or choice.is_paced
@@ -247,7 +248,7 @@ class CutChooser:
             choice.failed_attempt = self._serving.attempt if failed else None
             if best is None and not awaits_helper:
                 choice.first_chosen_at = self._now
-        elif best is not None and measured and self._fit_together([current, best]):
+        elif best is not None and measured and fit_together(self._serving, [current, best]):
             # A chain that was chosen before the measurements is replaced without hysteresis.
             margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
             current_price, best_price = cost_model.price(current), cost_model.price(best)
@@ -268,63 +269,21 @@ class CutChooser:
             self.compute_s = self.compute_s or cost_model.compute_s(choice.chain)
 
     def _chain_without_fallback(
-        self,
-        choice: CutChoice,
-        served: ServedVersion,
-        cost_model: ChainCostModel,
-        tasks: list[ServingTask],
-        best: SegmentChain | None,
+        self, choice: CutChoice, served: ServedVersion, costs: ChainCostModel, tasks: list[ServingTask], waits: bool
     ) -> SegmentChain | None:
-        """Prefer the cuts that the nodes hold already, for this entry or another, with spares for the lost helpers."""
+        """Prefer the cuts that the nodes hold already, for this entry or another. While it `waits`, make no others."""
         entry, *helpers = tasks
-        usable = [helper.task for helper in helpers]
         entries = [self._cuts, *(self._split_state.entries.values() if choice.is_paced else ())]
         known = [choice.chain, *(each.chain for cuts in entries for each in cuts.versions.values())]
-        for hops in dict.fromkeys(chain.hops for chain in known if chain is not None and chain.hops):
-            lost = [hop.task for hop in hops if hop.task not in usable]
-            for spares in permutations([task for task in usable if all(task != hop.task for hop in hops)], len(lost)):
-                moves = dict(zip(lost, spares, strict=True))
-                moved = tuple(Hop(moves.get(hop.task, hop.task), hop.first_block) for hop in hops)
-                if cost_model.allows(chain := SegmentChain(self._task, served.version, moved)):
-                    return chain
+        for hops in with_spares(known, [helper.task for helper in helpers]):
+            if costs.allows(chain := SegmentChain(self._task, served.version, hops)):
+                return chain
+        if waits:
+            return None
         if not choice.is_paced:
-            return best
-        chain = SegmentChain(
-            self._task, served.version, paced_hops(served.export, self._split_state.plan, entry, helpers)
-        )
-        return chain if cost_model.allows(chain) else None
-
-    def _share_memory(self, assigned_versions: tuple[int, ...]) -> None:
-        """If the entry's chains do not fit side by side, drop the older ones, and let all versions but one wait."""
-        choices = self._cuts.versions
-        if not self._fit_together([chain for choice in choices.values() for chain in choice.chains]):
-            for version, choice in list(choices.items()):
-                choice.older_chains = []
-                if version not in assigned_versions:
-                    del choices[version]
-        placed = [(choices[version], chain) for version in assigned_versions if (chain := choices[version].chain)]
-        for choice, chain in placed:
-            holders = (task for task in chain.tasks if chain.blocks_of(task, self._export(chain).block_count))
-            choice.is_fetched = all(chain.version in self._report(task).stored_versions for task in holders)
-        rollout = self._serving.rollout
-        compares = rollout is not None and rollout.versions_for(self._node.node).shadow
-        streams = compares and not self._split_state.fits_all_blocks(self._task, self._serving.active.export)
-        swaps = len(placed) > 1 and (streams or not self._fit_together([chain for _, chain in placed]))
-        # The version that should answer takes the memory as soon as its blocks have arrived.
-        loaded = int(placed[0][0].waits_for_room and not placed[0][0].is_fetched) if swaps else 0
-        for choice in choices.values():
-            choice.waits_for_room = swaps and choice is placed[1 - loaded][0]
-
-    def _fit_together(self, chains: list[SegmentChain]) -> bool:
-        def needed_bytes(task: str) -> int:
-            own = [(self._export(chain), chain) for chain in chains if task in chain.tasks]
-            return joint_memory_bytes((export, chain.blocks_of(task, export.block_count)) for export, chain in own)
-
-        tasks = {task for chain in chains for task in chain.tasks} if len(chains) > 1 else ()
-        return all(needed_bytes(task) <= self._split_state.capacities.get(task, 0) for task in tasks)
-
-    def _export(self, chain: SegmentChain) -> Export:
-        return self._serving.other_versions.get(chain.version, self._serving.active).export
+            return costs.best_chain()
+        hops = paced_hops(served.export, self._split_state.plan, entry, helpers)
+        return chain if costs.allows(chain := SegmentChain(self._task, served.version, hops)) else None
 
     def _change_chain(
         self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, reason: str | None
@@ -417,7 +376,7 @@ class CutChooser:
             return None
         worker = node.workers.get(self._job.id)
         if worker is not None and worker.phase == "exited":
-            return "its worker has ended"
+            return ENDED_REASON
         return STARTING_REASON
 
     def _load_failure(self, task: str, version: int) -> str | None:
@@ -455,7 +414,7 @@ class CutChooser:
         refusals = {
             hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), inputs=inputs)
             for hop in chain.hops
-            for inputs in [carries_inputs(self._export(chain), hop.first_block)]
+            for inputs in [carries_inputs(self._serving.export_of(chain.version), hop.first_block)]
         }
         return self._first_problem(chain, refusals)
 

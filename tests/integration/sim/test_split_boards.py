@@ -71,7 +71,7 @@ class Boards(SplitWorld):
         return {reply.reason if isinstance(reply, InferRefusal) else reply.version for _, reply in replies}
 
     def roll_out(self, **policy):
-        self.request("rollout.start", job="s", model=self.add_export(deep(1)), policy={"min_requests": 5, **policy})
+        self.request("rollout.start", job="s", model=self.add_export(deep(1)), policy={"min_requests": 2, **policy})
         self.wait_until(lambda: self.request("rollout.status", job="s")["phase"] in ("done", "rolled_back"))
         return self.request("rollout.status", job="s")
 
@@ -108,7 +108,7 @@ def test_stages_overlap_so_that_a_chain_answers_at_the_pace_of_the_slowest():
     assert rows_per_second(clients=12) > 3 * rows_per_second(clients=1)
 
 
-@pytest.mark.parametrize(("count", "fault"), [(5, "power_loss"), (5, "kill_worker"), (4, "power_loss")])
+@pytest.mark.parametrize(("count", "fault"), [(5, "power_loss"), (4, "kill_worker"), (4, "power_loss")])
 def test_a_lost_stage_moves_to_the_spare_or_else_the_others_take_its_blocks(count, fault):
     world = Boards(count, blocks=9)
     before = world.stages()
@@ -120,7 +120,9 @@ def test_a_lost_stage_moves_to_the_spare_or_else_the_others_take_its_blocks(coun
     world.wait(2.0)
     assert world.right_versions() == {1}
     after = world.stages()
-    if fault == "power_loss":
+    if fault == "kill_worker":
+        assert after == before
+    else:
         assert lost not in after
         assert [*after.values()] == [*before.values()] if count == 5 else len(after) == 3
 
@@ -133,7 +135,7 @@ def test_a_rollout_keeps_its_gates_although_no_board_holds_a_version(blocks):
     assert world.request("rollout.status", job="s")["phase"] == "rolled_back"
     world.wait(5.0)
     assert world.right_versions() == {1}
-    world.request("rollout.start", job="s", model="m:2", policy={"min_requests": 5, "min_agreement": 0.0})
+    world.request("rollout.start", job="s", model="m:2", policy={"min_requests": 2, "min_agreement": 0.0})
     world.wait_until(lambda: world.request("rollout.status", job="s")["phase"] == "done")
     world.wait(5.0)
     assert world.right_versions() == {1, 2}

@@ -171,6 +171,9 @@ class ServingJobState(Struct):
         versions = self.rollout.versions_for(node)
         return tuple(filter(None, (versions.active, versions.standby)))
 
+    def export_of(self, version: int) -> Export:
+        return self.other_versions.get(version, self.active).export
+
     def release(self, version: int, node: str) -> Release:
         return self.other_versions.get(version, self.active).release(node)
 

@@ -35,7 +35,7 @@ class CutChoice(Struct):
     """The chain that one entry uses for one version."""
 
     first_chosen_at: Finite = field(name="since")
-    """The time of the first choice."""
+    """The time of the first choice, or when a paced chain was last found whole."""
     chain: SegmentChain | None = None
     reason: Text = field(default="", name="why")
     """Why there is no chain."""
