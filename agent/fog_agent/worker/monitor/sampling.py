@@ -70,10 +70,14 @@ class AnsweredRows:
         return self._row_offsets[-1]
 
     def by_request(self, chosen_rows: Iterable[int]) -> Iterator[tuple[AnsweredRequest, list[int]]]:
-        """Yield each request that contains some of these rows, in order, with the rows' indices within it."""
+        """Yield each request that contains some of these rows, in order, with the rows' indices within it.
+
+        A request comes once for each of its photos, since no memory is reserved for decoding them together.
+        """
         for request_index, row_numbers in itertools.groupby(sorted(chosen_rows), self._request_index_of):
-            first_row = self._row_offsets[request_index]
-            yield self.requests[request_index], [row_number - first_row for row_number in row_numbers]
+            indices = [row_number - self._row_offsets[request_index] for row_number in row_numbers]
+            for part in [[index] for index in indices] if self.signature.accepted_image else [indices]:
+                yield self.requests[request_index], part
 
     def _request_index_of(self, row_number: int) -> int:
         return bisect_right(self._row_offsets, row_number) - 1

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct
 
 from fog_learning.methods.serve.backlog import AdmittedRequest
 from fog_learning.methods.serve.chains import ChainRoute
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, tensor_bytes
 from fog_learning.serving.inference.op_table import DecodedBatch
 from fog_learning.serving.inference.split_messages import StageOutput
+
+MAX_DECODED_BYTES: Final = 4_000_000
 
 
 class ChainBatch(Struct, gc=False):
@@ -59,6 +63,12 @@ class OpenBatches(Struct):
     """By number, oldest first."""
     in_flight: dict[int, SentRun] = {}
     """By the id of the message."""
+
+    @property
+    def holds_large_requests(self) -> bool:
+        """Whether further requests should stay undecoded. The inputs of a batch are kept until its last run is back."""
+        runs = (batch.decoded.runs for batch in self.batches.values() if batch.decoded)
+        return sum((len(each) - 1) * tensor_bytes(each[0]) for each in runs) > MAX_DECODED_BYTES
 
     def add(self, batch: ChainBatch) -> ChainBatch:
         self.batches[batch.number] = batch

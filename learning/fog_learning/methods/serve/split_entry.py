@@ -254,7 +254,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             for version, route in self.routes.best.items()
             if not (route.chain.hops and (is_held or self._is_saturated(route) or self._awaits_more_rows(route)))
         }
-        if not runnable_versions:
+        if not runnable_versions or self.open.holds_large_requests:
             return None
         for index, admitted in enumerate(self.queue.waiting):
             if admitted.running_version.version in runnable_versions:

@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fog_common.system.headroom import SMALL_BYTES
+from fog_common.system.heap import return_freed_memory
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.images.pixels import Framing
@@ -56,13 +58,20 @@ def begin(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
         return {"result": run_refusal(error)}, {}
     if problem := feed_problem(session.signature, feed):
         return {"result": InferRefusal("bad_input", problem)}, {}
-    first_input = feed[session.signature.inputs[0].name]
+    first_input = runs[0][session.signature.inputs[0].name]
     looks = params.get("look") and first_input.dtype != object
     byte_inputs = to_uint8_if_lossless(first_input) is not None if looks else None
     specs = {spec.name: spec for spec in session.signature.inputs}
+    _before_copying(runs)
     tensors = [tuple(array_tensor(specs[name], array) for name, array in run.items()) for run in runs]
     first = _advance(session, runs[0], str(params["activations"]), options)
     return {"result": StartedBatch(DecodedBatch([*map(_describe, feeds)], tensors), first, byte_inputs)}, {}
+
+
+def _before_copying(runs: Sequence[Feed]) -> None:
+    """The heap seldom reuses the place of an earlier copy, and an entry has no room for four of a large request."""
+    if len(runs) > 1 and len(runs) * sum(array.nbytes for array in runs[0].values()) > SMALL_BYTES:
+        return_freed_memory()
 
 
 def _describe(feed: Feed) -> DecodedRequest:
@@ -75,6 +84,7 @@ def _describe(feed: Feed) -> DecodedRequest:
 def _feeds(batch: DecodedBatch) -> Iterator[Feed]:
     """Yield the requests' feeds again."""
     runs = [feed_of(run) for run in batch.runs]
+    _before_copying(runs)
     joined = runs[0] if len(runs) == 1 else {name: np.concatenate([run[name] for run in runs]) for name in runs[0]}
     ranges = pairwise(accumulate((each.rows for each in batch.requests), initial=0))
     for request, (first, end) in zip(batch.requests, ranges, strict=True):

@@ -34,7 +34,7 @@ from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import Framing
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.box_agreement import box_agreement
-from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
+from fog_learning.serving.inference.checks import ITEM_BYTES, is_media, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.held_inputs import held_inputs
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensors, RunResult
@@ -48,6 +48,8 @@ ANSWER_COPIES: Final = 4
 """The copies of an answer's tensors on its way to the client."""
 TEXT_COPIES: Final = 16
 """The copies of the texts of a batch in Python and in the runtime. One wide character quadruples a Python string."""
+FILE_BYTES_PER_VALUE: Final = 8
+"""Decoded files exist twice in float32 while they are joined."""
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
 """Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""
@@ -144,14 +146,18 @@ def make_feeds(
     """Return the feeds of the requests that can be decoded, and the refusals of the others by index."""
     feeds = []
     refusals = {}
-    text_bytes = 0
+    signature, batch_bytes = session.signature, 0
     for index, request in enumerate(requests):
-        if not session.signature.takes_files:
-            request_text_bytes = sum(len(tensor.data) for tensor in request if tensor.datatype == "BYTES")
-            if shortage := memory_shortage(TEXT_COPIES * (text_bytes + request_text_bytes)):
-                refusals[index] = InferRefusal("too_large", f"the texts take {shortage}; send fewer or shorter ones")
-                continue
-            text_bytes += request_text_bytes
+        if signature.takes_files:
+            file_count = request[0].shape[0] if is_media(request, signature) else 0
+            needed_bytes = FILE_BYTES_PER_VALUE * file_count * prod(signature.file_row_shape)
+        else:
+            needed_bytes = TEXT_COPIES * sum(len(tensor.data) for tensor in request if tensor.datatype == "BYTES")
+        if needed_bytes and (shortage := memory_shortage(batch_bytes + needed_bytes)):
+            noun, advice = (signature.media_noun, "at a time") if signature.takes_files else ("text", "or shorter ones")
+            refusals[index] = InferRefusal("too_large", f"the {noun}s take {shortage}; send fewer {advice}")
+            continue
+        batch_bytes += needed_bytes
         try:
             feeds.append(session.make_feed(request, options))
         except DataError as error:

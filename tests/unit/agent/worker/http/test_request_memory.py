@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from io import BytesIO
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,9 +24,9 @@ from fog_learning.data.images.pixels import BadImage, decode_image
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.sound import decode_sound
 from fog_learning.job.images import ImageSection
-from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferTensor, pack_texts
 from fog_learning.serving.inference.session import feed_of
-from fog_learning.serving.runtime.model_ops import run_requests
+from fog_learning.serving.runtime.model_ops import make_feeds, run_requests
 from support.wav import wav
 
 SMALL = ImageInput((32, 32))
@@ -120,6 +121,17 @@ def test_of_a_batch_only_the_request_whose_texts_do_not_fit_is_refused():
     long, short = ((InferTensor("x", "BYTES", (1,), pack_texts([text])),) for text in ("a" * 1_000_000, "a"))
     refusal, answer = run_requests(session, [long, short], None)
     assert (refusal.reason, answer) == ("too_large", short)
+
+
+def test_of_a_batch_only_the_request_whose_photos_do_not_fit_is_refused():
+    spec = TensorSpec("x", "FP32", (-1, 3, 224, 224))
+    session = SimpleNamespace(signature=Signature((spec,), (spec,), image=ImageInput((224, 224))), make_feed=Mock())
+    requests = [(InferTensor("x", "BYTES", (count,), b""),) for count in (6, 6, 3)]
+    feeds, refusals = make_feeds(session, requests, None)
+    assert len(feeds) == 2
+    assert refusals == {
+        1: InferRefusal("too_large", "the images take 15 MB of memory, and 12 MB are free; send fewer at a time")
+    }
 
 
 def test_deeply_nested_arrays_do_not_become_lists():
