@@ -12,7 +12,7 @@ WORDS = {"fault": ["leak", "noise", "smoke", "crack"], "fine": ["clean", "quiet"
 """The words of each text class. They make up the vocabulary of the BERT checkpoint."""
 
 
-def checkpoint(folder: Path, kind: str, **save_options) -> Path:
+def checkpoint(folder: Path, kind: str, layers: int = 1, **save_options) -> Path:
     """Write a checkpoint into `folder`, and return the folder.
 
     Args:
@@ -25,7 +25,7 @@ def checkpoint(folder: Path, kind: str, **save_options) -> Path:
     torch.manual_seed(0)
     small = {
         "hidden_size": 16,
-        "num_hidden_layers": 1,
+        "num_hidden_layers": layers,
         "num_attention_heads": 2,
         "intermediate_size": 32,
         "initializer_range": 0.2,
@@ -51,7 +51,7 @@ def checkpoint(folder: Path, kind: str, **save_options) -> Path:
         processor = {"image_processor_type": "ViTImageProcessor", "size": 32}
     else:
         model = t.ResNetForImageClassification(
-            t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic")
+            t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[layers], layer_type="basic")
         )
         processor = {
             "feature_extractor_type": "ConvNextFeatureExtractor",
