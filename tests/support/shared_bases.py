@@ -35,7 +35,7 @@ def loaded(store: FolderFileStore, export: Export) -> Any:
 
 
 def assert_head_answers_as_whole_file(session: ModelSession, files: ExportFiles, feed: Feed) -> None:
-    assert isinstance(session._graph, HeadGraph)
+    assert isinstance(session.graph, HeadGraph)
     whole = runtime_session(files.full_model_bytes)
     for actual, expected in zip(session.run(feed), whole.run(None, feed), strict=True):
         np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4)

@@ -239,6 +239,8 @@ class ChainCostModel:
         if task is not self._entry:
             sender = self._entry if previous is None else self._tasks[previous.location]
             arriving_fraction = self._reach_fractions[segment.start]
+            if sender is self._entry and self._export.borders:  # the op that turns the outputs into answers
+                seconds += sender.profile.op_s
             # The rows arrive from the sender, and the scores of those that finish here return to the entry.
             for other, fraction, size in (
                 (sender, arriving_fraction, self._message_bytes[segment.start]),

@@ -20,7 +20,7 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import group_by_value, merge_problems
 from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference import split_settings
-from fog_learning.serving.inference.split_settings import NO_CUT_POINTS, CutKeys, blocks_memory_bytes, carries_inputs
+from fog_learning.serving.inference.split_settings import CutKeys, blocks_memory_bytes, carries_inputs
 
 WAITS: Final = "the chain waits for "
 """How a reason begins that may pass by itself."""
@@ -85,8 +85,7 @@ def _shortage(export: Export, plan: CutKeys, offers: Mapping[str, ServingTask], 
     if count:
         lack = f"a stage lacks {missing_mb} MB" if missing_mb < MAX_MISSING_MB else "policies bar these cuts"
     elif not export.borders:
-        cause = NO_CUT_POINTS if export.was_cut else "its export could not be cut (`fogctl model show` says why)"
-        lack = f"{cause}; it needs {largest_mb:.0f} MB"
+        lack = f"{split_settings.no_cut_reason(export)}; it needs {largest_mb:.0f} MB"
     elif (excess_mb := largest_mb - max(task.capacity_bytes for task in offers.values()) / 1e6) > 0:
         lack = f"its largest block needs {largest_mb:.0f} MB, which is {excess_mb:.0f} MB more than any node has"
     rooms = merge_problems((name, f"{task.capacity_bytes / 1e6:.0f} MB") for name, task in offers.items())

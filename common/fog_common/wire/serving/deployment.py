@@ -418,6 +418,8 @@ class Export(Struct, frozen=True):
     """If set, a node downloads these files in place of `whole`."""
     was_cut: bool | UnsetType = UNSET
     """Whether the check has looked for places to cut the finished graph, even if it has found none."""
+    cut_problem: Text | UnsetType = UNSET
+    """Why it has found none."""
 
     @property
     def is_outdated(self) -> bool:

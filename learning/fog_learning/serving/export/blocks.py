@@ -19,6 +19,7 @@ from onnx import GraphProto, ModelProto, ValueInfoProto, helper, shape_inference
 from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Export, TensorSpec
+from fog_common.wire.text import printable
 from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.cut_points import DataFlow
 from fog_learning.serving.export.graph import required_inputs, restore_weights
@@ -43,7 +44,7 @@ _DATATYPES: Final[dict[np.dtype[Any], Any]] = {
 
 
 def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) -> tuple[Export, dict[str, bytes]]:
-    """Return the export with its blocks, and their files by digest. A model that cannot be cut gets none.
+    """Return the export with its blocks, and their files by digest. A model that cannot be cut gets a reason.
 
     `content` is the checked file `export.whole`. `names` has the output tensor of each block that the model's author
     has named, in order.
@@ -51,11 +52,11 @@ def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) ->
     export = replace(export, was_cut=True)
     cutter = _Cutter(export, content)
     if len(names) < 2 and len(cutter.flow.layers) < 2:
-        return export, {}
+        return replace(export, cut_problem="it has fewer than two layers with weights outside loops and branches"), {}
     try:
         return cutter.cut(names)
-    except ConfigError:
-        return export, {}
+    except ConfigError as error:
+        return replace(export, cut_problem=printable(str(error), 300)), {}
 
 
 class _Cutter:
@@ -113,11 +114,12 @@ class _Cutter:
             for position in (*(each for each in found if start < each < end), end)
             if position == end or not named or weight_bytes[end] - weight_bytes[start] >= MIN_DIVIDED_BYTES
         ]
-        if len(positions) > 1 and not self._matches(positions, trials, 0.0):
-            positions = self._exact_positions(positions, trials[0][0])
-            positions = positions if self._matches(positions, trials, RELATIVE_TOLERANCE) else []
         if len(positions) < 2:
-            return self._export, {}
+            raise ConfigError("its layers are joined by values that cannot be sent, such as sequences")
+        if not self._matches(positions, trials, 0.0):
+            positions = self._exact_positions(positions, trials[0][0])
+            if len(positions) < 2 or not self._matches(positions, trials, RELATIVE_TOLERANCE):
+                raise ConfigError("its blocks would give other answers than the whole file")
         blocks, borders, contents = {}, {}, {}
         block_names = _block_names(positions, {**named, self._end: last_name})
         for name, (start, end) in zip(block_names, pairwise([0, *positions]), strict=True):
@@ -251,13 +253,14 @@ class _Cutter:
 
 def _block_names(positions: Sequence[int], named: Mapping[int, str]) -> list[str]:
     """The parts of a named block get numbers, apart from the last, so that a cut after it stays where it was."""
-    if len(named) == 1:
-        return [f"b{number}" for number in range(1, len(positions) + 1)]
     names: list[str] = []
     for start, end in pairwise(sorted({0, *named})):
         parts = range(1, sum(start < position <= end for position in positions) + (end not in positions))
         names += [*(f"{named[end][:120]}-{number}" for number in parts), *[named[end]] * (end in positions)]
-    return names
+    # The names may come from a node.
+    if len(named) > 1 and len({*names}) == len(names) and all(map(str.isprintable, names)):
+        return names
+    return [f"b{number}" for number in range(1, len(positions) + 1)]
 
 
 def _axes(info: ValueInfoProto) -> Sequence[Any]:

@@ -193,7 +193,10 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
 
 def _with_exit_table(export: Export, node_export: Export) -> Export:
     """Return the export with the exit table that a node has measured on the same files."""
-    if len({(each.whole, *(head.file for head in each.exits.values())) for each in (export, node_export)}) > 1:
+    if (
+        len({frozenset((each.whole, *(head.file for head in each.exits.values()))) for each in (export, node_export)})
+        > 1
+    ):
         raise ConfigError(
             "the node's float32 files are not those of the coordinator; give both the same version of foglearn"
         )

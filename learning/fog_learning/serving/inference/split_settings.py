@@ -34,7 +34,6 @@ INPUT: Final = "input"
 """The cut before the first block."""
 RUN_FLOPS: Final = 1e9
 """A run along a chain gets no more rows than make this much work, so that the stages overlap on a large model."""
-NO_CUT_POINTS: Final = "the model has no place to cut, since it has a single layer or any cut would change its answers"
 FRAME_SHARE: Final = 0.18
 """A compressed frame's share of its raw bytes. With its envelope and its answer, it stays below a fifth."""
 MAX_LOSSLESS_FRAME_BYTES: Final = 16_000
@@ -134,7 +133,9 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if self.offloads(export):
             return (0,)
         if self.cuts and not export.borders:
-            raise ConfigError(f"method.cut: {NO_CUT_POINTS}; serve it whole, or on another node with `--cut input`")
+            raise ConfigError(
+                f"method.cut: {no_cut_reason(export)}; serve it whole, or on another node with `--cut input`"
+            )
         cut_points = [INPUT, *export.borders][:-1]  # a cut after the last block would leave nothing to compute
         for name in self.cuts:
             if name not in cut_points:
@@ -150,6 +151,12 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
                 "so its first block stays on the entry"
             )
         return starts
+
+
+def no_cut_reason(export: Export) -> str:
+    if export.cut_problem:
+        return f"the model has no place to cut, since {export.cut_problem}"
+    return "its export could not be cut (`fogctl model show` says why)"
 
 
 def keeps_first_block(export: Export) -> bool:

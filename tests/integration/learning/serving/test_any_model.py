@@ -92,7 +92,9 @@ class Logits(nn.Module):
 def distilbert(folder: Path, dynamo: bool) -> Case:
     import transformers
 
-    config = transformers.DistilBertConfig(40, 64, n_layers=2, n_heads=2, dim=64, hidden_dim=128, initializer_range=0.2)
+    config = transformers.DistilBertConfig(
+        vocab_size=40, n_layers=2, n_heads=2, dim=64, hidden_dim=128, initializer_range=0.2
+    )
     module, names = (
         Logits(transformers.DistilBertForSequenceClassification(config)).eval(),
         ["input_ids", "attention_mask"],
@@ -138,7 +140,7 @@ def pushed_detector(folder: Path) -> Case:
 
 def anomaly_model(folder: Path) -> Case:
     write_photos(folder / "photos", per_class=20)
-    model = {"name": "kmeans", "source": str(checkpoint(folder / "vit", "vit", layers=3))}
+    model = {"name": "baseline", "source": str(checkpoint(folder / "vit", "vit", layers=3))}
     return with_photos(export_source(trained(folder, model, {"name": "photos"})))
 
 
@@ -292,9 +294,9 @@ def test_the_runs_of_a_large_request_overlap_and_may_return_in_any_order():
 
 
 def test_a_streamed_session_holds_no_block_between_runs(monkeypatch):
+    files, requests = with_random_rows(dense("rows"))
     graphs, create = weakref.WeakSet(), CpuGraph.__init__
     monkeypatch.setattr(CpuGraph, "__init__", lambda self, *arguments: graphs.add(self) or create(self, *arguments))
-    files, requests = with_random_rows(dense("rows"))
     for streams in (True, False):
         chain = cut_evenly(files, 1, streams=streams)
         assert all(isinstance(reply, InferAnswer) for reply in chain.replies_to(requests))

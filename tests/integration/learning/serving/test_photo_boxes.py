@@ -14,7 +14,7 @@ from fog_agent.worker.devices.formats import REPLY_HEADER, REQUEST_HEADER, Binar
 from fog_agent.worker.http.flat_response import AnswerOrigin
 from fog_agent.worker.http.request import ParsedRequest
 from fog_agent.worker.http.response import encode_answer, model_metadata
-from fog_common.errors import ConfigError, WireError
+from fog_common.errors import WireError
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Release
@@ -31,7 +31,6 @@ from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor, pack_bytes
 from fog_learning.serving.inference.op_table import ShadowRequest
 from fog_learning.serving.inference.photo_answers import Box, pack_boxes, unpack_boxes
-from fog_learning.serving.inference.split_settings import CutKeys
 from fog_learning.serving.loaded_detector import LoadedDetector
 from fog_learning.serving.runtime.model_ops import run_requests, shadow
 from fogctl.prediction.local_model import LocalModel
@@ -253,11 +252,6 @@ def test_a_rollout_notices_that_photos_would_be_answered_differently():
     assert list(_breaking_changes(bare, signature)) == ["it answers photos with boxes, not tensors"]
     assert list(_breaking_changes(signature, bare)) == ["it answers photos with tensors, not boxes"]
     assert list(_breaking_changes(signature, renamed)) == ["its class 1 is 'blue', not 'green'"]
-
-
-def test_a_detector_is_not_split():
-    with pytest.raises(ConfigError, match="finds objects cannot be split; serve it whole"):
-        CutKeys(cut="auto").segment_starts(spot_files().export)
 
 
 def test_a_loaded_detector_takes_paths_and_a_threshold_and_names_a_bad_photo(tmp_path):

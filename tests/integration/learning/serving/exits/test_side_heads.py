@@ -194,7 +194,7 @@ def test_side_heads_and_exit_tables_from_a_node_are_verified():
     for claimed, message in (
         (replace(full, exits=other.exits), "not those of the coordinator"),
         (replace(half, exits={"head": half.exits["fc2"]}), "where the version's model has none"),
-        (replace(half, blocks={}), "where the version's model has none"),
+        (replace(half, borders={}), "where the version's model has none"),
         (replace(half, exits={"fc1": half.exits["fc2"]}), "does not take that block's output"),
         (replace(half, exits={"fc1": ExitHead(half.blocks["fc2"])}), "does not give the model's scores"),
     ):

@@ -151,7 +151,7 @@ def test_plain_onnxruntime_takes_raw_rows_and_computes_what_training_does(places
         onnxruntime.InferenceSession(files.full_model_bytes).run(None, feed)[0], expected(places), atol=1e-5
     )
     np.testing.assert_allclose(run_export(files, **feed), expected(places), atol=1e-5)
-    assert signature.batches and bool(files.export.borders) != signature.has_strings
+    assert signature.batches and files.export.borders
 
 
 def test_the_signature_has_no_vocabulary_and_survives_pull_and_push():

@@ -15,14 +15,16 @@ from onnx import ModelProto, TensorProto
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import MIN_FREE_BYTES, MemoryFileStore
-from fog_common.wire.serving.deployment import Release, TensorSpec
+from fog_common.wire.serving.deployment import CutPoint, Release, TensorSpec
+from fog_learning.serving.export import blocks
 from fog_learning.serving.export.evaluation import RawRows, evaluate_metrics
+from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source, verify_node_export
 from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
-from support.exported import small_export, small_result
+from support.exported import run_export, small_export, small_result
 from support.serving import serving_job
 
 OPSETS = 'opset_import: ["": 18, "own": 1, "ai.onnx.ml": 3, "com.microsoft": 1]'
@@ -215,14 +217,39 @@ def test_the_export_of_a_node_is_checked_like_a_foreign_file():
     )
     for changes, message in (
         ({"whole": hostile}, "custom"),
-        ({"blocks": {"fc1": hostile}}, "custom"),
         ({"whole": other}, "other inputs"),
     ):
         with pytest.raises(ConfigError, match=message):
             verify_node_export(replace(honest, **changes), store, small_result())
+    assert verify_node_export(replace(honest, blocks={"fc1": hostile}), store, small_result()) == honest
 
 
-def test_blocks_and_accuracy_losses_from_a_node_are_verified():
+@pytest.mark.parametrize(
+    "names",
+    [
+        {},
+        {"a": "no such tensor", "b": "input", "c": "output", "d": ""},
+        {"b": "fc2.relu", "a": "fc1.relu", "c": "fc1.relu", "d": "output"},
+        {"\x1b[2J": "fc1.relu", "b": "output"},
+        {"a-1": "fc1.relu", "a": "output"},
+        {"a" * 128: "fc1.relu", "a" * 127: "fc3.relu", "b": "output"},
+        {f"n{number}": "fc1.relu" for number in range(1000)},
+    ],
+)
+def test_whatever_a_node_calls_the_blocks_they_compute_the_model(names, monkeypatch):
+    monkeypatch.setattr(blocks, "MIN_DIVIDED_BYTES", 0)
+    source, store = small_result(model={"name": "mlp", "hidden": [8] * 4}), MemoryFileStore()
+    honest = export_source(source)
+    store.put(honest.full_model_bytes)
+    borders = {name: CutPoint(TensorSpec(tensor, "BYTES", (7,)), 1e12) for name, tensor in names.items()}
+    export = verify_node_export(replace(honest.export, borders=borders), store, source)
+    assert len(export.blocks) >= 4 and all(name.isprintable() and len(name) <= 128 for name in export.blocks)
+    assert sum(each.flops for each in export.borders.values()) == honest.export.flops
+    rows = np.ones((2, 4), np.float32)
+    assert np.array_equal(run_export(ExportFiles(export, store.contents), input=rows), run_export(honest, input=rows))
+
+
+def test_a_nodes_blocks_are_ignored_and_its_accuracy_losses_verified():
     store, honest = (
         MemoryFileStore(),
         replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100),
@@ -230,16 +257,8 @@ def test_blocks_and_accuracy_losses_from_a_node_are_verified():
     other, wider = small_export(1), small_export(shape=(9,))
     store.contents.update(small_export().contents | other.contents | wider.contents)
     assert verify_node_export(honest, store, small_result()) == honest
-    for cut_points in ({}, dict.fromkeys(honest.borders, replace(honest.borders["head"], flops=1e12))):
-        assert verify_node_export(replace(honest, borders=cut_points), store, small_result()) == honest
-    for blocks in (
-        other.export.blocks,
-        wider.export.blocks,
-        honest.blocks | {"head": honest.whole},
-        {"head": honest.blocks["head"]},
-    ):
-        with pytest.raises(ConfigError, match="chain of the exported blocks"):
-            verify_node_export(replace(honest, blocks=blocks), store, small_result())
+    for files in (other.export.blocks, wider.export.blocks, honest.blocks | {"head": honest.whole}, {}):
+        assert verify_node_export(replace(honest, blocks=files), store, small_result()) == honest
     for lost, rows, message in (
         ({"accuracy": 0.5}, 100, "loses 50.00 points"),
         ({}, 100, "has used 0"),

@@ -102,7 +102,6 @@ def test_a_model_over_sources_has_one_input_for_each(tmp_path: Path, junction: b
     seen = {"front": rows[:, [2, 0]], "output": rows, "shift": rows[:, [1]]}
     expected = by_torch(tmp_path, content, rows)
     assert np.abs(run_export(export_source(content), **seen) - expected).max() <= 1e-4
-    assert not export_source(content).export.borders
     assert np.allclose(
         run_export(build_export_files(with_int8(build_result_model(content), [seen])), **seen),
         expected,

@@ -13,7 +13,7 @@ import foglearn
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs
-from fog_common.wire.serving.deployment import ExportParts, StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.export_job import export_job_spec
 from fog_learning.models import resolve_model
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
@@ -147,14 +147,11 @@ def test_another_precision_is_refused_before_a_node_is_asked(precision):
         export_job_spec(version, precision)
 
 
-def test_only_ridge_without_a_base_has_a_cut_to_choose():
-    ridge, kmeans = (export_source(result_bytes(sums_card(name, PLAIN))).export for name in ("ridge", "kmeans"))
-    keys = CutKeys(cut="auto")
-    assert keys.segment_starts(ridge) == ()
-    with pytest.raises(ConfigError, match="an anomaly detector cannot be split"):
-        keys.segment_starts(kmeans)
-    with pytest.raises(ConfigError, match="on a pretrained base cannot be split"):
-        keys.segment_starts(replace(ridge, parts=ExportParts(ridge.whole, ridge.whole)))
+def test_a_model_of_one_layer_says_why_it_has_no_cut():
+    kmeans = export_source(result_bytes(sums_card("kmeans", PLAIN))).export
+    assert CutKeys(cut="auto").segment_starts(kmeans) == ()
+    with pytest.raises(ConfigError, match="no place to cut, since it has fewer than two layers"):
+        CutKeys(cut="b1").segment_starts(kmeans)
 
 
 def test_the_catalogue_shows_their_sizes_and_has_no_initial_weights(tmp_path, capsys):
