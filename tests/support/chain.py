@@ -118,7 +118,9 @@ class ManualChain:
             chains += (SegmentChain(ENTRY, 1),)
         block_count = self._release.export.block_count
         blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, block_count)}))
-        release = replace(self._release, split=NodeSplit(chains, blocks, blocks, streams=self._streams))
+        release = replace(
+            self._release, split=NodeSplit(chains, blocks, blocks, is_tight=self._streams, streams=self._streams)
+        )
         release = release if self._chain else replace(self._release, is_stored=True)
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
         self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))

@@ -16,7 +16,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Export, SessionMemory
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
-from fog_learning.serving.inference.split_settings import NO_CUT_POINTS, crossing_before
+from fog_learning.serving.inference.split_settings import crossing_before
 from fog_sim.shape import NodeSpec
 from support.loops import LOOP
 from support.operated import spec as training_job
@@ -37,7 +37,7 @@ def large_export(has_blocks: bool = True, is_raw: bool = False) -> Export:
         for name, each in export.borders.items()
     }
     export = replace(export, borders=borders, memory=SessionMemory(400 * MB, 400 * MB, 0), memory_bytes=400 * MB)
-    return export if has_blocks else replace(export, borders={}, blocks={})
+    return export if has_blocks else replace(export, borders={}, blocks={}, cut_problem="it is one layer")
 
 
 def boards(
@@ -95,7 +95,10 @@ def test_a_submitted_job_that_no_node_can_ever_hold_fails_with_the_proposal() ->
     [
         ({"room_mb": 190, "names": BOARDS[:2]}, "40 MB are missing, 20 MB on each node"),
         ({"room_mb": 90}, "its largest block needs 100 MB, which is 10 MB more than any node has"),
-        ({"export": large_export(has_blocks=False)}, f"{NO_CUT_POINTS}; it needs 400 MB"),
+        (
+            {"export": large_export(has_blocks=False)},
+            "the model has no place to cut, since it is one layer; it needs 400 MB",
+        ),
     ],
 )
 def test_a_plan_and_a_running_job_give_the_same_reason(options: dict[str, Any], reason: str) -> None:

@@ -25,6 +25,8 @@ from fog_learning.serving.export.cut_points import DataFlow
 from fog_learning.serving.export.graph import required_inputs, restore_weights
 from fog_learning.serving.export.memory import estimate_session_memory, peak_live_bytes
 from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, random_inputs
+from fog_learning.serving.inference.arrays import DATATYPES
+from fog_learning.serving.inference.baseline_feed import baseline_feed
 from fog_learning.serving.inference.checks import DTYPES, has_varying_cost
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY
 from fog_learning.serving.inference.onnx_sessions import runtime_session
@@ -36,11 +38,12 @@ RELATIVE_TOLERANCE: Final = 1e-5
 """Those must then give the whole file's outputs within this share of the largest value."""
 MIN_DIVIDED_BYTES: Final = 4_000_000
 """A block that has a name is cut further only from this size on."""
+MAX_STEPS: Final = 20_000
+"""Cutting so many operators takes about 4 s. More could exceed the check's limit, which would refuse the whole file."""
+MAX_TRIAL_PARTS: Final = 128
+"""The tensors are observed in at most so many parts of the graph. Small parts save memory, but each takes time."""
 MAX_SHAPE_VALUES: Final = 32
 """A tensor of so few integers may be a shape, which a node cannot make up for its self-test."""
-_DATATYPES: Final[dict[np.dtype[Any], Any]] = {
-    np.dtype(dtype): name for name, dtype in DTYPES.items() if name != "BYTES"
-}
 
 
 def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) -> tuple[Export, dict[str, bytes]]:
@@ -50,11 +53,8 @@ def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) ->
     has named, in order.
     """
     export = replace(export, was_cut=True)
-    cutter = _Cutter(export, content)
-    if len(names) < 2 and len(cutter.flow.layers) < 2:
-        return replace(export, cut_problem="it has fewer than two layers with weights outside loops and branches"), {}
     try:
-        return cutter.cut(names)
+        return _Cutter(export, content).cut(names)
     except ConfigError as error:
         return replace(export, cut_problem=printable(str(error), 300)), {}
 
@@ -63,7 +63,9 @@ class _Cutter:
     def __init__(self, export: Export, content: bytes) -> None:
         self._export, self._content = export, content
         self._model = ModelProto.FromString(without_weights(memoryview(content), "", 0))
-        self.flow = DataFlow(self._model.graph)
+        graph = self._model.graph
+        # Only a baseline is given the inputs that have defaults.
+        self.flow = DataFlow(graph, list(graph.input) if export.signature.baselines else required_inputs(graph))
         self._end = len(self.flow.steps)
         self._infos: dict[str, ValueInfoProto] = {}
         """The type and shape of each tensor, as far as they are certain."""
@@ -71,16 +73,21 @@ class _Cutter:
 
     def cut(self, names: Mapping[str, str]) -> tuple[Export, dict[str, bytes]]:
         signature, flow = self._export.signature, self.flow
+        if len(names) < 2 and len(flow.layers) < 2:
+            raise ConfigError("it has fewer than two layers with weights outside loops and branches")
+        if self._end > MAX_STEPS:
+            raise ConfigError(f"it has more than {MAX_STEPS} operators")
         whole = ProbeSession(self._content)
-        trials = []
-        length = signature.trial_length
+        trials, dtypes, length = [], whole.dtypes, signature.trial_length
         for rows, each_length in ((1, length), (2, PROBE_LENGTHS[length]), (2, length)):
             with suppress(ConfigError):
                 if len(trials) < 2:
                     values = random_inputs(whole, rows, 0, each_length)
-                    feed = {name: np.asarray(values[name], dtype) for name, dtype in whole.dtypes.items()}
+                    feed = {name: np.asarray(values[name], dtype) for name, dtype in dtypes.items()}
+                    feed = baseline_feed(signature, feed) if signature.baselines else feed
+                    whole.dtypes = {name: array.dtype for name, array in feed.items()}
                     trials.append(
-                        (feed, {spec.name: out for spec, out in zip(whole.outputs, whole.run(feed), strict=True)})
+                        (feed, dict(zip((spec.name for spec in whole.outputs), whole.run(feed), strict=True)))
                     )
         del whole
         tensors = self._describe_tensors([feed for feed, _ in trials])
@@ -115,7 +122,7 @@ class _Cutter:
             if position == end or not named or weight_bytes[end] - weight_bytes[start] >= MIN_DIVIDED_BYTES
         ]
         if len(positions) < 2:
-            raise ConfigError("its layers are joined by values that cannot be sent, such as sequences")
+            raise ConfigError("its layers are joined by too many tensors, or by sequences")
         if not self._matches(positions, trials, 0.0):
             positions = self._exact_positions(positions, trials[0][0])
             if len(positions) < 2 or not self._matches(positions, trials, RELATIVE_TOLERANCE):
@@ -151,7 +158,7 @@ class _Cutter:
         tensors = {}
         for name, (dtype, shape, values) in observed[0].items():
             other_shape = observed[-1][name][1]
-            if len(name) > 128 or len(shape) != len(other_shape) or dtype not in _DATATYPES:
+            if len(name) > 128 or len(shape) != len(other_shape) or DATATYPES.get(dtype, "BYTES") == "BYTES":
                 continue
             axes = _axes(self._infos[name]) if name in self._infos else ()
             declared = [axis.dim_value or axis.dim_param or None for axis in axes]
@@ -161,15 +168,15 @@ class _Cutter:
                 is_fixed = first == second and (trusts_trials or known == first)
                 lengths.append(first if is_fixed else known if isinstance(known, str) else None)
             self._infos[name] = helper.make_tensor_value_info(name, helper.np_dtype_to_tensor_dtype(dtype), lengths)
-            spec = TensorSpec(name, _DATATYPES[dtype], tuple(size if isinstance(size, int) else -1 for size in lengths))
+            spec = TensorSpec(name, DATATYPES[dtype], tuple(size if isinstance(size, int) else -1 for size in lengths))
             kind: Any = "activation" if name in self.flow.activations else "input" if name in self.flow.raw else "other"
             tensors[name] = CrossingTensor(spec, shape, kind, values)
         return tensors
 
     def _observe(self, feed: Feed) -> Iterator[tuple[str, tuple[np.dtype[Any], tuple[int, ...], tuple[int, ...]]]]:
-        """Yield each tensor's type, its shape and, for a few integers, its values. It runs layer by layer."""
-        start = 0
-        for end in (*self.flow.layers[1:], self._end):
+        """Yield each tensor's type, its shape and, for a few integers, its values. It runs part by part."""
+        start, stride = 0, len(self.flow.layers) // MAX_TRIAL_PARTS + 1
+        for end in (*self.flow.layers[stride::stride], self._end):
             inputs = [
                 helper.make_tensor_value_info(name, helper.np_dtype_to_tensor_dtype(array.dtype), None)
                 for name, array in feed.items()
@@ -218,9 +225,8 @@ class _Cutter:
         def at(position: int) -> list[ValueInfoProto]:
             return [self._infos[name] for name in self.flow.crossing(position)]
 
-        graph = self._model.graph
-        inputs = at(start) if start else required_inputs(graph)
-        return self._write(start, end, inputs, at(end) if end < self._end else graph.output, self._infos)
+        outputs = at(end) if end < self._end else self._model.graph.output
+        return self._write(start, end, at(start) if start else self.flow.inputs, outputs, self._infos)
 
     def _write(
         self,
@@ -232,6 +238,7 @@ class _Cutter:
     ) -> bytes:
         model, steps = self._model, self.flow.steps[start:end]
         constant_nodes, needed = self.flow.constants_for(steps, (info.name for info in outputs))
+        needed -= {*self.flow.crossing(start)} if start else set()  # only the first block has an input's default
         weights = [tensor for tensor in model.graph.initializer if tensor.name in needed]
         block = ModelProto(
             ir_version=max(model.ir_version, 4),  # before that, weights had to be inputs too

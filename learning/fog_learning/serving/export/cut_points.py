@@ -9,17 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
-from math import prod
+from math import inf, prod
 from typing import Final
 
-from onnx import GraphProto, NodeProto
+from onnx import GraphProto, NodeProto, TensorProto, ValueInfoProto
 
-from fog_learning.serving.export.graph import all_nodes, required_inputs
+from fog_common.errors import ConfigError
+from fog_common.wire.data.baselines import MACHINE_INPUT
+from fog_learning.serving.export.graph import all_nodes
 
 MAX_BLOCKS: Final = 32
 """About how many blocks a model gets. More would balance a chain better, but each costs a little time in every run."""
 NEIGHBOURS: Final = 3
 """A cut is used only if no fewer activations cross within this many layers. That keeps attention in one piece."""
+MAX_STRETCH: Final = 1 / 3
+"""Unless that leaves more than this share of the work without a cut, as the skip connections of a U-Net would."""
+MAX_CROSSING: Final = 128
+"""The most tensors at a cut, and on average at all positions."""
 _PRODUCTS: Final = {"Gemm", "MatMul", "MatMulInteger", "QLinearMatMul", "Einsum", "LSTM", "GRU", "RNN"}
 _CONVOLUTIONS: Final = {"Conv", "ConvTranspose", "ConvInteger", "QLinearConv"}
 _SHAPE_OPS: Final = ("Shape", "Size")
@@ -32,12 +38,17 @@ def names_read(node: NodeProto) -> set[str]:
     return {name for nested_node in all_nodes([node]) for name in nested_node.input if name}
 
 
+def _is_mask_or_machine(info: ValueInfoProto) -> bool:
+    is_whole = info.type.tensor_type.elem_type in (TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64)
+    return is_whole and ("mask" in info.name.lower() or info.name == MACHINE_INPUT)
+
+
 class DataFlow:
     """The steps of a graph whose operators are sorted."""
 
-    def __init__(self, graph: GraphProto) -> None:
-        self.graph = graph
-        self._made_at = {info.name: -1 for info in required_inputs(graph)}
+    def __init__(self, graph: GraphProto, inputs: Sequence[ValueInfoProto]) -> None:
+        self.graph, self.inputs = graph, inputs
+        self._made_at = {info.name: -1 for info in inputs}
         variable, steps = dict(self._made_at), []
         self._constant_makers: dict[str, int] = {}
         for index, node in enumerate(graph.node):
@@ -49,7 +60,7 @@ class DataFlow:
             steps.append((max(sources) + 0.5 if node.op_type in _SHAPE_OPS else index, node))
         self.steps = [node for _, node in sorted(steps, key=lambda step: step[0])]
         self.activations: set[str] = set()
-        self.raw = {name for name in self._made_at if "mask" not in name.lower()}
+        self.raw = {info.name for info in inputs if not _is_mask_or_machine(info)}
         """The inputs, and what follows from them without a layer, apart from masks and shapes."""
         self.layers: list[int] = []
         read_until: dict[str, int] = {}
@@ -66,6 +77,8 @@ class DataFlow:
             elif node.op_type not in (*_SHAPE_OPS, *_COMPARISONS) and not self.raw.isdisjoint(read):
                 self.raw.update(made)
         read_until |= {info.name: len(self.steps) for info in graph.output}
+        if sum(read_until.get(name, at) - at for name, at in self._made_at.items()) > MAX_CROSSING * len(self.steps):
+            raise ConfigError("its layers are joined by too many tensors")
         self._crossing: list[list[str]] = [[] for _ in range(len(self.steps) + 1)]
         for name, made_at in self._made_at.items():
             for position in range(made_at + 1, read_until.get(name, 0) + 1):
@@ -113,10 +126,16 @@ class DataFlow:
 
         # Of equal ones the latest is best, because the runtime fuses a layer with the steps after it.
         gaps = [min(range(end, layer, -1), key=size) for layer, end in pairwise(self.layers)]
-        gaps = [position for position in gaps if size(position) < float("inf")]
+        gaps = [position for position in gaps if size(position) < inf and len(self.crossing(position)) <= MAX_CROSSING]
         counts = [len(self.activations.intersection(self.crossing(position))) for position in gaps]
         by_window: dict[int, list[int]] = {}
         for index, position in enumerate(gaps):
             if counts[index] == min(counts[max(0, index - NEIGHBOURS) : index + NEIGHBOURS + 1]):
                 by_window.setdefault(int(MAX_BLOCKS * work[position]), []).append(position)
-        return [min(positions, key=size) for positions in by_window.values()]
+        best = [min(positions, key=size) for positions in by_window.values()]
+        by_window = {}
+        for start, end in pairwise([0, *best, len(self.steps)]):
+            for position in gaps if work[end] - work[start] > MAX_STRETCH else ():
+                if start < position < end:
+                    by_window.setdefault(int(MAX_BLOCKS / 2 * work[position]), []).append(position)
+        return sorted([*best, *(min(positions, key=size) for positions in by_window.values())])

@@ -22,6 +22,8 @@ from fog_learning.serving.inference.messages import InferTensor, pack_texts, unp
 MAX_TIMESTAMP_S: Final = 1e11
 """A larger timestamp would be after the year 5138, so it must be in a smaller unit than seconds."""
 
+DATATYPES: Final[dict[np.dtype[Any], Any]] = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
+
 
 def tensor_array(tensor: InferTensor) -> NDArray[Any]:
     """Return a validated tensor as an array, which is a view of its data unless it holds strings."""

@@ -127,5 +127,8 @@ class SegmentSession(ModelSession):
     def _self_test(self) -> None:
         if len(self.blocks) == self._release.export.block_count:
             super()._self_test()
-        elif any(map(has_nan, self.advance(self.example_inputs())[0].values())) and not self.signature.detector:
+            return
+        values, _ = self.advance(self.example_inputs())
+        # Several made-up tensors need not agree, and NaN may be hidden later by another tensor.
+        if len(self.inputs) == len(values) == 1 and has_nan(*values.values()) and not self.signature.detector:
             raise OpError("its outputs hold NaN")

@@ -147,7 +147,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
         if 0 in starts and keeps_first_block(export):
             raise ConfigError(
-                "method.cut: the model takes words or text, or scales its inputs by each node's own numbers, "
+                "method.cut: the model takes words, text or machines, or scales its inputs by each node's own numbers, "
                 "so its first block stays on the entry"
             )
         return starts
@@ -160,8 +160,9 @@ def no_cut_reason(export: Export) -> str:
 
 
 def keeps_first_block(export: Export) -> bool:
-    """Whether the entry must run that block, which has the tokenizer and the known words, or takes the node's scale."""
-    return export.signature.own_scale or bool(export.signature.text) or export.signature.has_strings
+    """Whether the entry must run that block, which has the tokenizer or the known words, or takes further inputs."""
+    signature = export.signature
+    return bool(signature.own_scale or signature.text or signature.has_strings or signature.baselines)
 
 
 def run_rows(export: Export) -> int:

@@ -18,10 +18,11 @@ from numpy.typing import NDArray
 
 from fog_common.system.headroom import SMALL_BYTES
 from fog_common.system.heap import return_freed_memory
+from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.images.pixels import Framing
-from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.arrays import DATATYPES, array_tensor
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal
 from fog_learning.serving.inference.op_table import REUSED_METRIC, DecodedBatch, DecodedRequest, StartedBatch
 from fog_learning.serving.inference.packing import pack_tensor, to_uint8_if_lossless, unpack_tensor
@@ -61,9 +62,10 @@ def begin(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
     first_input = runs[0][session.signature.inputs[0].name]
     looks = params.get("look") and first_input.dtype != object
     byte_inputs = to_uint8_if_lossless(first_input) is not None if looks else None
-    specs = {spec.name: spec for spec in session.signature.inputs}
     _before_copying(runs)
-    tensors = [tuple(array_tensor(specs[name], array) for name, array in run.items()) for run in runs]
+    tensors = [
+        tuple(array_tensor(TensorSpec(name, DATATYPES[x.dtype], ()), x) for name, x in run.items()) for run in runs
+    ]
     first = _advance(session, runs[0], str(params["activations"]), options)
     return {"result": StartedBatch(DecodedBatch([*map(_describe, feeds)], tensors), first, byte_inputs)}, {}
 

@@ -17,13 +17,16 @@ from msgspec.structs import replace
 from torch import nn
 
 import foglearn
+from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import SourceInputs
+from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.serving.deployment import Release
 from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import pretrained_of
+from fog_learning.serving.export import blocks
 from fog_learning.serving.export.files import ExportFiles, build_export_files, with_blocks
 from fog_learning.serving.export.learner import write_and_check_export
 from fog_learning.serving.export.module import write_pretrained
@@ -35,12 +38,13 @@ from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor, pack_bytes, pack_texts
 from fog_learning.serving.inference.onnx_sessions import CpuGraph
 from fog_learning.serving.inference.split_messages import ForwardedRows
-from fog_learning.serving.inference.split_settings import crossing_before
+from fog_learning.serving.inference.split_settings import CutKeys, block_flops, crossing_before
 from support import detectors
 from support.box_photos import draw_photos, write_box_photos
 from support.chain import cut_evenly, served_whole
 from support.exported import small_export, small_result
 from support.exported_learners import Given
+from support.machines import Trained, as_recording, cycling, hall, pump
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.source_results import write_result
 
@@ -144,6 +148,22 @@ def anomaly_model(folder: Path) -> Case:
     return with_photos(export_source(trained(folder, model, {"name": "photos"})))
 
 
+def machines(folder: Path) -> Case:
+    log = as_recording(hall(big=pump(cycling(1200)), small=pump(600, size=0.5)))
+    files = Trained(folder, log, places=[MachinePlace("pi-1", "hall", "pumps", names_machines=True)]).export
+    names = [files.export.signature.baselines.machine(number).name for number in (1, 2)]
+    window = pump(cycling(1200))[["current", "flow", "pressure"]].to_numpy().T
+    return files, [
+        InferRequest(
+            (
+                *request(files, [window] * len(each)).inputs,
+                InferTensor("machine", "BYTES", (len(each),), pack_texts(each)),
+            )
+        )
+        for each in (names[:1], names[1:], names, names[::-1] * 20)
+    ]
+
+
 def learner(folder: Path) -> Case:
     module = nn.Sequential(*(layer for _ in range(4) for layer in (nn.Linear(6, 6), nn.Tanh())))
     files = write_and_check_export(partial(write, Given(module, torch.rand(2, 6)), {}, initial=True))
@@ -200,6 +220,7 @@ MODELS: dict[str, Callable[[Path], Case]] = {
     "trained detector": trained_detector,
     "pushed detector": pushed_detector,
     "anomaly": anomaly_model,
+    "machines": machines,
     "learner": learner,
     "words": words,
     "sources": sources,
@@ -329,3 +350,35 @@ def test_a_node_refuses_a_file_that_names_another_file(tmp_path, place, op):
     numbers = {"first": 1, "end": 3, "max_batch": 8, "run_bytes": 1 << 26}
     outputs, _ = served_whole(files).backend.run(op, "t", {"argument": Release(1, export), "files": store}, numbers)
     assert "it has weights in other files" in outputs["result"]
+
+
+def layers_graph(count: int, join: Callable[[detectors.Graph, list[str]], str]) -> ExportFiles:
+    """`join` makes the output from the results of all layers."""
+    graph = detectors.Graph()
+    values = [graph.input("x", ["rows", 4])]
+    for _ in range(count):
+        values.append(graph.Sin(graph.MatMul(values[-1], np.eye(4))))
+    graph.output("y", join(graph, values[1:]), ["rows", 4])
+    return export_source(graph.file())
+
+
+def test_a_model_with_nested_skip_connections_is_cut_in_its_middle_too():
+    files, requests = with_random_rows(layers_graph(12, lambda graph, values: graph.Sum(*values)))
+    assert max(block_flops(files.export)) <= files.export.flops / 4
+    assert_same(cut_evenly(files, 4).replies_to(requests), served_whole(files).replies_to(requests))
+
+
+def test_the_cutter_opens_a_bounded_number_of_sessions_for_a_deep_model(monkeypatch):
+    opened, open_session = [], blocks.runtime_session
+    monkeypatch.setattr(blocks, "runtime_session", lambda block: opened.append(1) or open_session(block))
+    assert 30 <= layers_graph(600, lambda _, values: values[-1]).export.block_count <= 34 and len(opened) < 400
+
+
+@pytest.mark.parametrize(
+    ("count", "reason"), [(1, "it has fewer than two layers"), (400, "its layers are joined by too many tensors")]
+)
+def test_a_model_without_blocks_is_served_whole_and_says_why(count, reason):
+    files, requests = with_random_rows(layers_graph(count, lambda graph, values: graph.Sum(*values)))
+    assert all(isinstance(reply, InferAnswer) for reply in served_whole(files).replies_to(requests))
+    with pytest.raises(ConfigError, match=f"no place to cut, since {reason}"):
+        CutKeys(cut="b1").segment_starts(files.export)

@@ -19,7 +19,6 @@ from fog_learning.models import resolve_model
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.inference.split_settings import CutKeys
 from fogctl.prediction.local_model import LocalModel
 from foglearn.prediction import input_arrays, predict
 from support import predicting
@@ -145,13 +144,6 @@ def test_another_precision_is_refused_before_a_node_is_asked(precision):
     version = ModelVersion(name="j", source=StoredFile("0" * 64, 1), card=sums_card("ridge", PLAIN))
     with pytest.raises(ConfigError, match=f"ridge is served in float32 only, because {precision} would change"):
         export_job_spec(version, precision)
-
-
-def test_a_model_of_one_layer_says_why_it_has_no_cut():
-    kmeans = export_source(result_bytes(sums_card("kmeans", PLAIN))).export
-    assert CutKeys(cut="auto").segment_starts(kmeans) == ()
-    with pytest.raises(ConfigError, match="no place to cut, since it has fewer than two layers"):
-        CutKeys(cut="b1").segment_starts(kmeans)
 
 
 def test_the_catalogue_shows_their_sizes_and_has_no_initial_weights(tmp_path, capsys):
