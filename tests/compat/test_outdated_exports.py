@@ -12,9 +12,13 @@ from msgspec.structs import replace
 
 from compat.record_3eb31fd6b import ARCHIVE
 from fog_common.errors import ConfigError
+from fog_common.telemetry.inference_counters import ROW_COUNTERS
 from fog_common.wire.api.models import ModelVersion, files_of
 from fog_common.wire.api.requests import ReadModel
-from fog_common.wire.serving.deployment import Export
+from fog_common.wire.serving.deployment import EarlyExit, Export
+from fog_learning.serving.export.files import ExportFiles
+from support.chain import ENTRY, cut_evenly
+from support.exported import small_export
 from support.releases import AFTER_0_4_0
 from support.serving import serving_job
 from support.split import SplitWorld, cnn, is_correct_answer, picture_request
@@ -69,6 +73,23 @@ def test_named_blocks_and_side_heads_stay(folder: Path) -> None:
     assert new.borders["c1"].tensor.name == old.borders["c1"].tensor.name
 
 
+@pytest.mark.parametrize("threshold", [1.0, 0.0])
+def test_the_stored_blocks_and_side_heads_still_run_along_a_chain(folder: Path, threshold: float) -> None:
+    """A job that runs during the upgrade keeps them."""
+    old = msgspec.json.decode((folder / "built_in").read_bytes(), type=Export)
+    assert not any(each.crossing or each.memory for each in old.borders.values())
+    stored = ExportFiles(
+        old, {file.digest: (folder / file.digest).read_bytes() for file in (old.whole, *files_of(old))}
+    )
+    exits, requests = [EarlyExit("c1", threshold)], [picture_request(7, 3)]
+    today = small_export(shape=(1, 12, 12), model={"name": "cnn", "exits": ["c1"]})
+    (expected,) = cut_evenly(today, 1, early_exits=exits).replies_to(requests)
+    for stages in (1, 2, 4):
+        chain = cut_evenly(stored, stages, early_exits=exits)
+        assert chain.replies_to(requests)[0].outputs == expected.outputs
+        assert chain.machines[ENTRY].serving_counters()[ROW_COUNTERS["exit"]] == (0 if threshold else 3)
+
+
 def test_an_export_that_cannot_be_cut_again_is_served_whole(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 
@@ -98,4 +119,4 @@ def test_a_recorded_version_changes_only_its_blocks_and_estimate(record: str) ->
     world.wait(3.0)
     old, new = version.exports["float32"], stored_export(world)
     changed = {name for name in Export.__struct_fields__ if getattr(old, name) != getattr(new, name)}
-    assert "was_cut" in changed <= {"was_cut", "blocks", "borders", "flops", "memory", "memory_bytes"}
+    assert "was_cut" in changed <= {"was_cut", "cut_problem", "blocks", "borders", "flops", "memory", "memory_bytes"}
