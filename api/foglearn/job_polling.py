@@ -115,7 +115,8 @@ def wait_until_serving(
             raise JobFailed(f"{job}: {status.line}")
         states = {server.state for server in status.serving.nodes}
         reason = "; ".join(server_notes(status.serving)[:3]) or status.line
-        if "answering" in states:
+        stages = {word.strip(",") for each in status.serving.nodes if each.cut for word in each.cut.taken.split()}
+        if "answering" in states and not any(s.state == "starting" and s.node in stages for s in status.serving.nodes):
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
             # If the model is split between nodes, they first measure at which layer to cut it.
             is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)

@@ -21,7 +21,7 @@ from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.plans import PROPOSED_CUT, DryRun
-from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
+from fog_common.wire.api.requests import PlanJob, ReadJob, ReadModel, SubmitJob
 from foglearn.client import Client
 from foglearn.job_polling import brief_status
 from foglearn.projects import Log, ship_projects
@@ -163,6 +163,8 @@ def start_serving(
     choice = choose_version(client, model["registry"])
     precision = model.get("precision", "float32")
     version_reference = ensure_export(client, choice.ref, precision, log, timeout_s)
+    if (export := client.ask(ReadModel(version_reference)).version.exports.get(precision)) and export.is_outdated:
+        log(f"the coordinator measures and cuts {version_reference} again, since an earlier release has exported it")
     wait_for_export(client, version_reference, precision, timeout_s)  # it says what fits the sources and the nodes
     spec = {**spec, "model": {**model, "registry": version_reference}}
     try:

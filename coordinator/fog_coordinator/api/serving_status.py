@@ -233,12 +233,10 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             split_errors = [report.split.error]
     provider, provider_note = provider_info(report)
     notes = [*worker.problems, *load_failures, *(file.text for file in worker.fetching), *split_errors]
-    if (
-        report is not None
-        and not notes
-        and not report.loading_version
-        and job.assignment_index.on_node(node.node)[0].slot < 0
-    ):
+    assignment, split_state = job.assignment_index.on_node(node.node)[0], job.serving and job.serving.split_state
+    has_stage = split_state and any(split_state.index.chains.get(assignment.task, {}).values())
+    is_loaded = report is not None and not report.loading_version and (report.loaded_versions or not has_stage)
+    if is_loaded and not notes and assignment.slot < 0:
         return ServingNodeInfo(node=node.node, state="helping", provider=provider, provider_note=provider_note)
     if report is not None and report.active_version:
         if 0 < (memory := job.node_memory(node.node)).max_batch < memory.usual_batch(job.max_batch):

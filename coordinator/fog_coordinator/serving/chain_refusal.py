@@ -46,7 +46,8 @@ def no_chain_reason(
         busy = node.training_jobs and f"busy with {format_list(node.training_jobs)}"
         if text := barred or problem or busy or policy:
             rights = "".join(f" --right {right}" for right in node.missing_rights(["aggregate", "see_samples"]))
-            obstacles[name] = not barred and (may_free or name in problems), text.replace("set`", f"set NODES{rights}`")
+            text = text.replace("(`fogctl node set`)", f"(`fogctl node set NODES{rights}`)")
+            obstacles[name] = not barred and (may_free or name in problems), text
         room = max(task.capacity_bytes, may_free * (node.profile.memory_bytes - node.serving_bytes))
         mended[name] = replace(task, capacity_bytes=room, may_see_inputs=True, may_see_activations=True)
 

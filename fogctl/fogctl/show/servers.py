@@ -121,10 +121,8 @@ def cut_lines(serving: ServingInfo) -> list[str]:
         if cut.spares:
             parts.append(f"spare: {', '.join(cut.spares)}")
         if cut.settled and cut.row_s is not None and cut.row_j is not None and cut.row_bytes is not None:
-            parts.append(
-                f"a sample is modelled at {1000.0 * cut.row_s:.3g} ms, {1000.0 * cut.row_j:.3g} mJ, "
-                f"{cut.row_bytes:.0f} B"
-            )
+            row_ms, row_mj = (float(f"{1000.0 * value:.3g}") for value in (cut.row_s, cut.row_j))
+            parts.append(f"a sample is modelled at {row_ms:g} ms, {row_mj:g} mJ, {cut.row_bytes:.0f} B")
         if serving.exits and cut.rows:
             parts.append(f"{cut.early_rows / cut.rows:.0%} of {cut.rows} samples exited early")
         lines.append(f"{server.node}: {'; '.join(parts)}")

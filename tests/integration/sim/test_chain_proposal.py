@@ -15,9 +15,11 @@ from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Export, SessionMemory
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.split_settings import crossing_before
 from fog_sim.shape import NodeSpec
+from foglearn.job_polling import wait_until_serving
 from support.loops import LOOP
 from support.operated import spec as training_job
 from support.serving import serving_job
@@ -205,3 +207,12 @@ def test_a_loop_starts_on_a_chain() -> None:
     world.submit(job("auto", "pi-1"))
     world.wait_until(lambda: world.cut().settled)
     assert world.request(StartLoop.command, model="m", spec=LOOP)["model"] == "m"
+
+
+def test_the_wait_ends_only_when_every_stage_is_loaded() -> None:
+    world = boards()
+    world.submit(job("auto", "pi-1"))
+    wait_until_serving(world.coordinator, "s", lambda text: None, 60.0, lambda: world.kernel.now, world.wait)
+    core = world.coordinator.core
+    reports = [serving_state(core.job_table["s"].job, core.node_table.get(name)) for name in ("pi-2", "pi-3")]
+    assert [report.loaded_versions for report in reports] == [(1,), (1,)]

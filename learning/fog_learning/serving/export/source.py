@@ -143,7 +143,9 @@ def _cut_again(stored: Export, store: FileStore, content: bytes) -> Export:
     """Give a stored export, whose whole file is `content`, new blocks and a new estimate. All else stays as it is."""
     measured = check_onnx_file(content).export
     export = replace(stored, memory=measured.memory, memory_bytes=measured.memory_bytes, blocks={}, borders={})
-    export = _with_stored_blocks(export, store, {name: each.tensor.name for name, each in stored.borders.items()})
+    export, blocks = cut_into_blocks(export, content, {name: each.tensor.name for name, each in stored.borders.items()})
+    for block in blocks.values():
+        store.put(block)
     if any(name not in export.borders for name in stored.borders if len(stored.borders) > 1):
         raise ConfigError("it would lose some of its blocks")
     return export
