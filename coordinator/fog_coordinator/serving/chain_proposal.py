@@ -11,13 +11,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.wire.api.plans import PROPOSED_CHAIN
-from fog_coordinator.placement.eligible import is_available
+from fog_coordinator.placement.eligible import capability_refusal, is_available
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.batch_memory import fit_to_node
 from fog_coordinator.serving.chain_refusal import WAITS
 from fog_coordinator.serving.members import assign_first_nodes, memory_with_sources
 from fog_coordinator.serving.segment_nodes import HelperPool
-from fog_coordinator.serving.sources import selected_nodes
+from fog_coordinator.serving.sources import selected_nodes, source_refusals
 from fog_coordinator.serving.split_choice import CutChooser, describe_chain
 from fog_coordinator.serving.versions import new_serving_state
 from fog_coordinator.state.jobs.job import Job, new_job
@@ -60,7 +60,9 @@ def misfit_reason(
     A trial job, which has no user, is judged by the free memory. A submitted one would wait for any that is in use.
     """
     nodes = sorted(selected_nodes(job, file, table), key=lambda node: (-node.profile.memory_bytes, node.node))
-    if job.serving is None or len(nodes) < max(1, len(file.nodes.select.names)):
+    has_unknown = len(nodes) < len(file.nodes.select.names)
+    nodes = [n for n in nodes if not (capability_refusal(n, method.root, job) or source_refusals(job, n))]
+    if job.serving is None or has_unknown or not nodes:
         return None
     problems = []
     for name, (chain, reason) in choose_chains(now, job, file, method, table).items():

@@ -40,7 +40,8 @@ def no_chain_reason(
         problem = policy = barred = None
         if node is not entry:
             problem, policy = problems.get(name) or pool.refusal(entry, node), pool.policy_refusal(entry, node, True)
-            barred = (None if task.may_see_activations else policy) or pool.topology_refusal(entry, node)
+            bars = (pool.topology_refusal(entry, node), None if task.may_see_activations else policy)
+            barred = ", and ".join(filter(None, bars))
         offers |= {} if problem else {name: task}
         may_free = bool(node.training_jobs) or not is_available(node)
         busy = node.training_jobs and f"busy with {format_list(node.training_jobs)}"
@@ -61,7 +62,8 @@ def no_chain_reason(
         return is_ample or has_paced_chain(export, plan, tasks[0], tasks[1:])
 
     needed = dict(obstacles) if fits(obstacles) else {}
-    for name in sorted(reversed(needed), key=lambda name: obstacles[name][0]):  # do without the lasting ones first
+    # First try to do without the nodes that the job itself leaves out, and last without those that it only waits for.
+    for name in sorted(reversed(needed), key=lambda n: (obstacles[n][0], pool.includes(entry, n), n in offers)):
         if fits(needed.keys() - {name}):
             del needed[name]
     remedies = "; ".join(

@@ -133,6 +133,9 @@ class HelperPool:
         ]
         return [node for node in chain.from_iterable(zip_longest(*best_by_tier)) if node is not None][:max_helpers]
 
+    def includes(self, entry: Node, name: str) -> bool:
+        return any(node.node == name for nodes in self._nodes_by_tier(entry) for node in nodes)
+
     def refusal(self, entry: Node, node: Node) -> str | None:
         """Return why the node cannot help the entry now, or None if it can."""
         assignments = self._job.assignment_index.on_node(node.node)

@@ -366,12 +366,6 @@ class CutChooser:
         silent_s = self._now - node.last_message_at  # most heartbeats of a quiet node are empty
         if silent_s > self._node_table.min_offline_after_s - SILENCE_MARGIN_S and not node.slow_heartbeats:
             return "has fallen silent"
-        if not served.export.borders:
-            if reason := self._pool.policy_refusal(self._node, node, inputs=True):
-                return reason
-            needed_bytes, capacity = blocks_memory_bytes(served.export, [0]), self._split_state.capacities.get(task, 0)
-            if needed_bytes > capacity:
-                return f"{needed_bytes / 1e6:.0f} MB needed for the model, {capacity / 1e6:.0f} MB free"
         if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
             return None
         worker = node.workers.get(self._job.id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 from math import prod
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,8 +20,10 @@ from fogctl.serving_job import serving_spec
 from fogctl.show.servers import example_request_lines
 from fogctl.show.versions import version_lines
 from foglearn.job_polling import wait_until_serving
+from foglearn.registry import pull
 from support.paths import ROOT
 from support.serving import ServingWorld, serving_job, standin_version
+from support.terminal import SimClient
 
 
 def test_the_serve_command_submits_the_same_job_as_the_example_files():
@@ -121,3 +124,9 @@ def test_model_show_names_the_cuts_that_halve_and_quarter_the_work():
     assert "blocks b1 to b19; `--cut b7` halves the work, and `--cut b1,b7,b13` quarters it" in "".join(
         version_lines(details)
     )
+
+
+def test_pulling_the_blocks_of_a_model_without_any_gives_its_one_file(tmp_path: Path):
+    world = ServingWorld(1)
+    _, paths = pull(SimClient(world), world.add_model(b"whole"), tmp_path, False, "", True, "")
+    assert [(path.name, path.read_bytes()) for path in paths] == [("m.v1.onnx", b"whole")]

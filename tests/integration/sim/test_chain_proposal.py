@@ -216,3 +216,10 @@ def test_the_wait_ends_only_when_every_stage_is_loaded() -> None:
     core = world.coordinator.core
     reports = [serving_state(core.job_table["s"].job, core.node_table.get(name)) for name in ("pi-2", "pi-3")]
     assert [report.loaded_versions for report in reports] == [(1,), (1,)]
+
+
+def test_a_large_node_that_cannot_serve_is_not_waited_for() -> None:
+    world = boards(onnx=False)
+    node = world.coordinator.core.node_table.get("pi-1")
+    node.profile = replace(node.profile, memory_bytes=4000 * MB, memory_free_bytes=4000 * MB)
+    assert "`--node pi-2 --cut auto`" in world.expect_refusal("job.plan", spec=job())

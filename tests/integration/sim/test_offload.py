@@ -219,7 +219,7 @@ def test_a_node_that_is_too_small_has_no_fallback():
         (
             "cloud-1",
             {"memory_bytes": SERVING_WORKER_BYTES + 1000, "memory_free_bytes": SERVING_WORKER_BYTES + 1000},
-            "MB needed for the model",
+            "a stage lacks",
         ),
     ],
 )
