@@ -52,8 +52,7 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
 
     The worker's process and its sources need the rest. MAX_SAFE_INTEGER stands for no known limit.
     """
-    memory = job.node_memory(node.node)
-    process_bytes = process_need(memory).alone_bytes + max(0, int(memory.extra_bytes))
+    process_bytes = process_need(job.node_memory(node.node)).alone_bytes
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - process_bytes))
     if node.free_bytes is None:
