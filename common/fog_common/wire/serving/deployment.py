@@ -420,6 +420,8 @@ class Export(Struct, frozen=True):
     """Whether the check has looked for places to cut the finished graph, even if it has found none."""
     cut_problem: Text | UnsetType = UNSET
     """Why it has found none."""
+    independent_rows: bool | UnsetType = UNSET
+    """The rows of a request may run singly, although free axes keep those of different requests apart."""
 
     @property
     def is_outdated(self) -> bool:

@@ -24,7 +24,7 @@ from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.cut_points import DataFlow
 from fog_learning.serving.export.graph import required_inputs, restore_weights
 from fog_learning.serving.export.memory import estimate_session_memory, peak_live_bytes
-from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, random_inputs
+from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, has_independent_rows, random_inputs
 from fog_learning.serving.inference.arrays import DATATYPES
 from fog_learning.serving.inference.baseline_feed import baseline_feed
 from fog_learning.serving.inference.checks import DTYPES, has_varying_cost
@@ -89,6 +89,9 @@ class _Cutter:
                     trials.append(
                         (feed, dict(zip((spec.name for spec in whole.outputs), whole.run(feed), strict=True)))
                     )
+        has_rows = not signature.batches and all(spec.shape[:1] == (-1,) for spec in signature.inputs)
+        if has_rows and has_independent_rows(whole, PROBE_LENGTHS[length]):
+            self._export = replace(self._export, independent_rows=True)
         del whole
         tensors = self._describe_tensors([feed for feed, _ in trials])
         sizes = {

@@ -21,7 +21,7 @@ from fog_learning.serving.inference.arrays import has_nan
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.session import Feed, ModelSession, Runnable, Terminable
-from fog_learning.serving.inference.split_settings import crossing_before
+from fog_learning.serving.inference.split_settings import crossing_before, run_rows
 
 Exit = tuple[NDArray[np.bool_], NDArray[Any]]
 """Which of the rows that have reached a side head exit there, and their scores."""
@@ -118,6 +118,15 @@ class SegmentSession(ModelSession):
 
     def advance(self, feed: Feed, options: Terminable | None = None) -> tuple[Feed, list[Exit]]:
         return self.graphs.advance(feed | self._scale_inputs, options)
+
+    def _runs_row_by_row(self, feed: Feed) -> bool:
+        """So do long texts, which then overlap along the chain, and need the memory of only one."""
+        export, shapes = self._release.export, [array.shape for array in feed.values()]
+        if export.independent_rows and len({shape[0] for shape in shapes}) == 1 and shapes[0][0] > 1:
+            trial_values = sum(prod(tensor.shape) for tensor in crossing_before(export, 0))
+            if sum(map(prod, shapes)) > run_rows(export) * trial_values:
+                return True
+        return super()._runs_row_by_row(feed)
 
     def example_inputs(self) -> Feed:
         if not self.blocks.start:

@@ -23,7 +23,7 @@ from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, CrossingTensor
 from fog_common.wire.serving.split import MAX_HOPS
 from fog_common.wire.types import Ratio, ShortStr, ShortStrs
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
-from fog_learning.serving.inference.checks import ITEM_BYTES
+from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
@@ -34,6 +34,9 @@ INPUT: Final = "input"
 """The cut before the first block."""
 RUN_FLOPS: Final = 1e9
 """A run along a chain gets no more rows than make this much work, so that the stages overlap on a large model."""
+LONG_INPUT: Final = 2048
+MAX_LONG_INPUT_BYTES: Final = 100_000_000
+"""A stage keeps room for inputs of this length if the model takes any, but no more than this or the model's size."""
 FRAME_SHARE: Final = 0.18
 """A compressed frame's share of its raw bytes. With its envelope and its answer, it stays below a fifth."""
 MAX_LOSSLESS_FRAME_BYTES: Final = 16_000
@@ -246,10 +249,10 @@ def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
 
 def streaming_bytes(export: Export) -> int:
     """Return what a node needs beside its own blocks to run all others, if it loads each only while it runs."""
-    return max(blocks_memory_bytes(export, [block]) for block in range(export.block_count))
+    return max(joint_memory_bytes([(export, [block])], long_inputs=False) for block in range(export.block_count))
 
 
-def joint_memory_bytes(segments: Iterable[tuple[Export, Iterable[int]]]) -> int:
+def joint_memory_bytes(segments: Iterable[tuple[Export, Iterable[int]]], long_inputs: bool = True) -> int:
     """Do the same for blocks of several versions. A file counts once, and only one block loads or runs at a time."""
     held: dict[StoredFile, int] = {}
     passing_bytes = 0
@@ -261,7 +264,11 @@ def joint_memory_bytes(segments: Iterable[tuple[Export, Iterable[int]]]) -> int:
         for block in blocks:
             file, memory = memories[block]
             held[file] = memory.held_bytes
-            passing_bytes = max(passing_bytes, memory.load_bytes - memory.held_bytes + rows * memory.row_bytes)
+            run_bytes = rows * memory.row_bytes
+            if long_inputs and export.borders and has_free_axes(export.signature):
+                long_bytes = LONG_INPUT * memory.row_bytes // export.signature.trial_length
+                run_bytes = max(run_bytes, min(long_bytes, MAX_LONG_INPUT_BYTES, export.whole.size_bytes))
+            passing_bytes = max(passing_bytes, memory.load_bytes - memory.held_bytes + run_bytes)
     return sum(held.values()) + passing_bytes
 
 

@@ -10,14 +10,16 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_common.files.store import FileStore, load_file
+from fog_common.system.heap import return_freed_memory
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Export, Release, Signature, StoredFile
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.models.pretrained.graph_parts import join_blocks
+from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.segments import Block, BlockGraphs, SegmentSession, example_array
 from fog_learning.serving.inference.session import ModelSession, Runnable, scale_feed
-from fog_learning.serving.inference.split_settings import block_flops, blocks_memory_bytes, crossing_before
+from fog_learning.serving.inference.split_settings import block_flops, crossing_before, joint_memory_bytes
 from fog_learning.serving.providers.choice import GraphSource
 from fog_learning.serving.runtime.backend import SessionBackend
 from fog_learning.serving.runtime.model_ops import describe_load_error, load, loading_alone
@@ -73,7 +75,9 @@ class _BlockOpener:
         self._max_batch = int(params["max_batch"])
         self._export = export = release.export
         self.streams = bool(release.split and release.split.streams) and len(blocks) == export.block_count
-        memory_bytes = 0 if self.streams else 2 * blocks_memory_bytes(export, blocks)
+        # The limit is for inputs of any size. Other models get room for an estimate that is too low.
+        copies = 0 if self.streams else 1 if has_varying_cost(export.signature) else 2
+        memory_bytes = copies * joint_memory_bytes([(export, blocks)], long_inputs=False)
         self._open = backend.block_opener(store, memory_bytes, int(params["run_bytes"]))
         self._opened_any = False
         self.first_graph: Callable[[], Runnable]
@@ -129,6 +133,8 @@ class _BlockOpener:
             return join_blocks([load_file(store, file) for file in files])
 
         if (graph := backend.graphs.get(key)) is None:
+            if self.streams:
+                return_freed_memory()  # the next block seldom fits into the place of the last
             graph = self._open(export, read() if len(files) > 1 else None)
             if not self._opened_any:
                 self._opened_any = True

@@ -16,8 +16,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_common.system.headroom import SMALL_BYTES
-from fog_common.system.heap import return_freed_memory
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
@@ -62,18 +60,11 @@ def begin(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
     first_input = runs[0][session.signature.inputs[0].name]
     looks = params.get("look") and first_input.dtype != object
     byte_inputs = to_uint8_if_lossless(first_input) is not None if looks else None
-    _before_copying(runs)
     tensors = [
         tuple(array_tensor(TensorSpec(name, DATATYPES[x.dtype], ()), x) for name, x in run.items()) for run in runs
     ]
     first = _advance(session, runs[0], str(params["activations"]), options)
     return {"result": StartedBatch(DecodedBatch([*map(_describe, feeds)], tensors), first, byte_inputs)}, {}
-
-
-def _before_copying(runs: Sequence[Feed]) -> None:
-    """The heap seldom reuses the place of an earlier copy, and an entry has no room for four of a large request."""
-    if len(runs) > 1 and len(runs) * sum(array.nbytes for array in runs[0].values()) > SMALL_BYTES:
-        return_freed_memory()
 
 
 def _describe(feed: Feed) -> DecodedRequest:
@@ -86,8 +77,12 @@ def _describe(feed: Feed) -> DecodedRequest:
 def _feeds(batch: DecodedBatch) -> Iterator[Feed]:
     """Yield the requests' feeds again."""
     runs = [feed_of(run) for run in batch.runs]
-    _before_copying(runs)
-    joined = runs[0] if len(runs) == 1 else {name: np.concatenate([run[name] for run in runs]) for name in runs[0]}
+    joined = runs[0]
+    if len(runs) > 1 and all(request.framings for request in batch.requests):  # only the shape of the pixels matters
+        rows = sum(request.rows for request in batch.requests)
+        joined = {name: np.broadcast_to(array[:1], (rows, *array.shape[1:])) for name, array in joined.items()}
+    elif len(runs) > 1:
+        joined = {name: np.concatenate([run[name] for run in runs]) for name in joined}
     ranges = pairwise(accumulate((each.rows for each in batch.requests), initial=0))
     for request, (first, end) in zip(batch.requests, ranges, strict=True):
         feed = {name: array[first:end] for name, array in joined.items()} if len(batch.requests) > 1 else joined

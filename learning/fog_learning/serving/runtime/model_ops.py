@@ -48,8 +48,8 @@ ANSWER_COPIES: Final = 4
 """The copies of an answer's tensors on its way to the client."""
 TEXT_COPIES: Final = 16
 """The copies of the texts of a batch in Python and in the runtime. One wide character quadruples a Python string."""
-FILE_BYTES_PER_VALUE: Final = 8
-"""Decoded files exist twice in float32 while they are joined."""
+FILE_BYTES_PER_VALUE: Final = 10
+"""Decoded files exist twice in float32 while they are joined, and for a moment three times on a chain's entry."""
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
 """Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""

@@ -72,7 +72,7 @@ class OnnxBackend(SessionBackend):
         def options() -> Any:
             """The sessions that are opened with them share one arena. That of an earlier segment is then let go."""
             folder = str(store.folder.resolve()) if isinstance(store, FolderFileStore) else os.devnull
-            made = session_options(self._threads, memory_bytes and memory_bytes + _run_limit(run_bytes), folder)
+            made = session_options(self._threads, memory_bytes and _arena_limit(memory_bytes, run_bytes), folder)
             made.enable_cpu_mem_arena = made.enable_mem_pattern = False
             return made
 
@@ -85,7 +85,7 @@ class OnnxBackend(SessionBackend):
 
     def _options(self, export: Export, run_bytes: int, folder: str = os.devnull) -> Any:
         """The session gets a limit if the memory of a run depends on more than its rows, as with dynamic axes."""
-        memory_limit = export.memory_bytes + _run_limit(run_bytes) if has_varying_cost(export.signature) else 0
+        memory_limit = _arena_limit(export.memory_bytes, run_bytes) if has_varying_cost(export.signature) else 0
         options = session_options(self._threads, memory_limit, folder)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
@@ -99,9 +99,9 @@ class OnnxBackend(SessionBackend):
         return graph
 
 
-def _run_limit(run_bytes: int) -> int:
-    """A run gets at most half of the worker's free memory. The rest is for requests, and for copies of the outputs."""
-    return min(run_bytes, max(MIN_RUN_BYTES, usable_bytes() // 2))
+def _arena_limit(model_bytes: int, run_bytes: int) -> int:
+    """A run gets at most half of what the model leaves free. The rest is for requests, and for copies of the outputs."""
+    return model_bytes + min(run_bytes, max(MIN_RUN_BYTES, (usable_bytes() - model_bytes) // 2))
 
 
 def _model_in_place(store: FolderFileStore, file: StoredFile) -> bytes:

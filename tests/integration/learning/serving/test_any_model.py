@@ -34,6 +34,7 @@ from fog_learning.serving.export.precision import with_int8
 from fog_learning.serving.export.result import build_result_model
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.writing import write
+from fog_learning.serving.inference import split_settings
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor, pack_bytes, pack_texts
 from fog_learning.serving.inference.onnx_sessions import CpuGraph
@@ -382,3 +383,20 @@ def test_a_model_without_blocks_is_served_whole_and_says_why(count, reason):
     assert all(isinstance(reply, InferAnswer) for reply in served_whole(files).replies_to(requests))
     with pytest.raises(ConfigError, match=f"no place to cut, since {reason}"):
         CutKeys(cut="b1").segment_starts(files.export)
+
+
+@pytest.mark.parametrize(("rows", "tokens", "runs"), [(32, 60, 32), (2, 9, 1)])
+def test_long_texts_travel_one_by_one(case, monkeypatch, rows, tokens, runs):
+    files, _ = case("distilbert")
+    monkeypatch.setattr(split_settings, "RUN_FLOPS", 100 * sum(block_flops(files.export)))  # of 100 tokens
+    texts = request(files, np.random.default_rng(0).integers(1, 40, (rows, tokens)), np.ones((rows, tokens)))
+    chain = cut_evenly(files, 2)
+    assert_same(chain.replies_to([texts]), served_whole(files).replies_to([texts]), 1e-5)
+    assert sum(isinstance(send.message, ForwardedRows) for send in chain.sent) == runs
+
+
+def test_a_stage_keeps_room_for_long_inputs(case):
+    export = case("distilbert")[0].export
+    stage = [(export, range(export.block_count))]
+    kept_bytes = split_settings.joint_memory_bytes(stage) - split_settings.joint_memory_bytes(stage, long_inputs=False)
+    assert kept_bytes == pytest.approx(export.whole.size_bytes, rel=0.2)

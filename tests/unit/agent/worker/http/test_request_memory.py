@@ -126,11 +126,11 @@ def test_of_a_batch_only_the_request_whose_texts_do_not_fit_is_refused():
 def test_of_a_batch_only_the_request_whose_photos_do_not_fit_is_refused():
     spec = TensorSpec("x", "FP32", (-1, 3, 224, 224))
     session = SimpleNamespace(signature=Signature((spec,), (spec,), image=ImageInput((224, 224))), make_feed=Mock())
-    requests = [(InferTensor("x", "BYTES", (count,), b""),) for count in (6, 6, 3)]
+    requests = [(InferTensor("x", "BYTES", (count,), b""),) for count in (5, 5, 2)]
     feeds, refusals = make_feeds(session, requests, None)
     assert len(feeds) == 2
     assert refusals == {
-        1: InferRefusal("too_large", "the images take 15 MB of memory, and 12 MB are free; send fewer at a time")
+        1: InferRefusal("too_large", "the images take 16 MB of memory, and 12 MB are free; send fewer at a time")
     }
 
 
