@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 from msgspec.structs import replace
-from onnx import GraphProto, ModelProto, ValueInfoProto, helper, shape_inference
+from onnx import GraphProto, ModelProto, TensorProto, ValueInfoProto, helper, shape_inference
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
@@ -249,6 +249,8 @@ class _Cutter:
             functions=model.functions,
             graph=helper.make_graph([*constant_nodes, *steps], "block", [*inputs], outputs, weights),
         )
+        for info in block.graph.input if start and infos else ():
+            _keep_residual_fused(block.graph, info, f"{info.name}/{start}")
         declared = {info.name for info in model.graph.value_info} - {info.name for info in outputs}
         made = (name for node in steps for name in node.output)
         block.graph.value_info.extend(infos[name] for name in made if infos and name in declared)
@@ -259,6 +261,21 @@ class _Cutter:
         restore_weights(block.graph, self._content)
         content: bytes = block.SerializeToString(deterministic=True)
         return content
+
+
+def _keep_residual_fused(graph: GraphProto, info: ValueInfoProto, copy_name: str) -> None:
+    """The runtime fuses a residual sum into its convolution, which rounds differently, only if no term is an input.
+
+    Pooling single pixels changes no value, and makes the block compute the same bits as the whole file.
+    """
+    readers = [node for node in graph.node if info.name in node.input and node.op_type in ("Conv", "Add")]
+    if len({node.op_type for node in readers}) == 2 and (info.type.tensor_type.elem_type, len(_axes(info))) == (
+        TensorProto.FLOAT,
+        4,
+    ):
+        for node in readers:
+            node.input[:] = [copy_name if name == info.name else name for name in node.input]
+        graph.node.insert(0, helper.make_node("AveragePool", [info.name], [copy_name], kernel_shape=[1, 1]))
 
 
 def _block_names(positions: Sequence[int], named: Mapping[int, str]) -> list[str]:

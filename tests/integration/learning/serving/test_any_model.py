@@ -369,6 +369,22 @@ def test_a_model_with_nested_skip_connections_is_cut_in_its_middle_too():
     assert_same(cut_evenly(files, 4).replies_to(requests), served_whole(files).replies_to(requests))
 
 
+def test_a_residual_network_with_large_outputs_is_cut_after_each_sum_without_changing_a_bit():
+    graph, rng = detectors.Graph(), np.random.default_rng(0)
+
+    def convolved(value: str) -> str:
+        return graph.Conv(value, rng.normal(size=(32, 32, 3, 3)) / 8, rng.normal(size=32), pads=[1] * 4)
+
+    value = graph.Relu(convolved(graph.input("x", ["rows", 32, 6, 6])))
+    for _ in range(5):
+        value = graph.Relu(graph.Add(convolved(graph.Relu(convolved(value))), value))
+    graph.output("y", value, ["rows", 32, 6, 6])
+    files, requests = with_random_rows(export_source(graph.file()))
+    assert files.export.block_count == 6
+    answers, expected = (each.replies_to(requests) for each in (cut_evenly(files, 4), served_whole(files)))
+    assert [answer.outputs for answer in answers] == [answer.outputs for answer in expected]
+
+
 def test_the_cutter_opens_a_bounded_number_of_sessions_for_a_deep_model(monkeypatch):
     opened, open_session = [], blocks.runtime_session
     monkeypatch.setattr(blocks, "runtime_session", lambda block: opened.append(1) or open_session(block))
