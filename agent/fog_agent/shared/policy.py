@@ -333,29 +333,31 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
+        from fog_learning.serving.inference.split_settings import carries_inputs
+
         local_terms = self.to_sharing_terms(may_see_samples=True)
         sharing_nodes = {
             peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms())
             for peer in desired.placement.tasks
         }
-        chains = [
-            chain
+        hops = [
+            (chain, hop, hop.first_block >= export.block_count or carries_inputs(export, hop.first_block))
             for release in desired.deployment.releases
-            if release.split is not None
-            for chain in release.split.chains
+            for export in [release.export]
+            for chain in (release.split.chains if release.split else ())
+            for hop in chain.hops
         ]
         local_entry = next(
             (peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), ""
         )
         # An entry node follows any chain that it is given, whichever entry that chain names.
-        hops = [(chain, hop) for chain in chains for hop in chain.hops]
-        for chain, hop in hops:
+        for chain, hop, is_raw in hops:
             entry = sharing_nodes.get(local_entry or chain.entry, SharingNode("", ""))
             receiver = sharing_nodes.get(hop.task, SharingNode("", ""))
             entry_policy = self.rows if entry.node == node else RowPolicies()
-            if reason := request_refusal(entry, entry_policy, receiver, sends_raw_inputs=hop.first_block == 0):
+            if reason := request_refusal(entry, entry_policy, receiver, sends_raw_inputs=is_raw):
                 return (
-                    f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to "
+                    f"{'inputs' if is_raw else 'activations'} of {entry.node or chain.entry} may not go to "
                     f"{receiver.node or hop.task}: {reason}"
                 )
         return None

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from fog_agent.shared.policy import Policy
 from fog_common.runtime.machine import Peer
 from fog_common.wire.data.consent import NodeAllowList
-from fog_common.wire.serving.deployment import Deployment, Release
+from fog_common.wire.serving.deployment import CrossingTensor, Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from support.chain import BLOCKS
 from support.entry import desired_job
@@ -23,9 +24,14 @@ EDGE_CLOUD = (Hop("segment-edge", 0), Hop("segment-cloud", 2))
 
 
 def refusal(
-    node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby"
+    node: str,
+    policy: Policy,
+    hops: tuple[Hop, ...],
+    entry: str = "entry-pi",
+    where: str = "standby",
+    export: Export = BLOCKS.export,
 ) -> str | None:
-    release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
+    release = Release(2, export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
     further = {"standby": release} if where == "standby" else {"other_releases": (release,)}
     return policy.refusal(
         node, desired_job(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS)
@@ -55,3 +61,12 @@ def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(
 def test_a_segment_takes_rows_only_from_entries_that_its_policy_allows(entry: str, refused: bool) -> None:
     reason = refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")
     assert (reason is not None and "policy.rows_from" in reason) == refused
+
+
+@pytest.mark.parametrize(("block", "words"), [(1, "inputs of pi may not go to edge"), (2, None), (99, "inputs of pi")])
+def test_an_input_that_crosses_a_later_cut_needs_the_consent_for_inputs(block: int, words: str | None) -> None:
+    name, first = next(iter(BLOCKS.export.borders.items()))
+    skip = replace(first, crossing=(CrossingTensor(first.tensor, (1, 4), "input"),))
+    export = replace(BLOCKS.export, borders={**BLOCKS.export.borders, name: skip})
+    reason = refusal("pi", Policy(rows_to=NOBODY, activations_to=HOME), (Hop("segment-edge", block),), export=export)
+    assert reason is None if words is None else words in reason

@@ -172,7 +172,7 @@ class _Cutter:
                 lengths.append(first if is_fixed else known if isinstance(known, str) else None)
             self._infos[name] = helper.make_tensor_value_info(name, helper.np_dtype_to_tensor_dtype(dtype), lengths)
             spec = TensorSpec(name, DATATYPES[dtype], tuple(size if isinstance(size, int) else -1 for size in lengths))
-            kind: Any = "activation" if name in self.flow.activations else "input" if name in self.flow.raw else "other"
+            kind: Any = "input" if name in self.flow.raw else "activation" if name in self.flow.activations else "other"
             tensors[name] = CrossingTensor(spec, shape, kind, values)
         return tensors
 

@@ -38,9 +38,12 @@ def names_read(node: NodeProto) -> set[str]:
     return {name for nested_node in all_nodes([node]) for name in nested_node.input if name}
 
 
+def _is_whole(info: ValueInfoProto) -> bool:
+    return info.type.tensor_type.elem_type in (TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64)
+
+
 def _is_mask_or_machine(info: ValueInfoProto) -> bool:
-    is_whole = info.type.tensor_type.elem_type in (TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64)
-    return is_whole and ("mask" in info.name.lower() or info.name == MACHINE_INPUT)
+    return _is_whole(info) and (info.name.lower().endswith("mask") or info.name == MACHINE_INPUT)
 
 
 class DataFlow:
@@ -60,8 +63,9 @@ class DataFlow:
             steps.append((max(sources) + 0.5 if node.op_type in _SHAPE_OPS else index, node))
         self.steps = [node for _, node in sorted(steps, key=lambda step: step[0])]
         self.activations: set[str] = set()
-        self.raw = {info.name for info in inputs if not _is_mask_or_machine(info)}
+        self.raw = {info.name for info in inputs if len(inputs) == 1 or not _is_mask_or_machine(info)}
         """The inputs, and what follows from them without a layer, apart from masks and shapes."""
+        mask_ops = _COMPARISONS if all(map(_is_whole, inputs)) else ()  # a picture still shows in black and white
         self.layers: list[int] = []
         read_until: dict[str, int] = {}
         for position, node in enumerate(self.steps):
@@ -72,10 +76,10 @@ class DataFlow:
             if node.op_type in (*_PRODUCTS, *_CONVOLUTIONS, "Gather") and not variable.keys() >= {*weights}:
                 self.layers.append(position)
                 self.activations.update(made)
-            elif node.op_type not in _SHAPE_OPS and not self.activations.isdisjoint(read):
-                self.activations.update(made)
-            elif node.op_type not in (*_SHAPE_OPS, *_COMPARISONS) and not self.raw.isdisjoint(read):
-                self.raw.update(made)
+            elif node.op_type not in _SHAPE_OPS:
+                self.activations.update(made if read & self.activations else ())
+                is_mixed = node.op_type != "Concat" and (read & self.activations) - self.raw
+                self.raw.update(made if read & self.raw and not is_mixed and node.op_type not in mask_ops else ())
         read_until |= {info.name: len(self.steps) for info in graph.output}
         if sum(read_until.get(name, at) - at for name, at in self._made_at.items()) > MAX_CROSSING * len(self.steps):
             raise ConfigError("its layers are joined by too many tensors")

@@ -305,6 +305,33 @@ def test_raw_inputs_that_cross_a_later_cut_are_marked_and_not_rounded():
     assert {tuple(sorted(tensor.coding for tensor in run.tensors)) for run in runs} == {("int8", "plain")}
 
 
+@pytest.mark.parametrize(
+    ("name", "type", "skip", "is_raw"),
+    [
+        ("x", onnx.TensorProto.FLOAT, "Identity", True),
+        ("x", onnx.TensorProto.FLOAT, "Greater", True),
+        ("mask", onnx.TensorProto.INT64, "Identity", True),
+        ("ids", onnx.TensorProto.INT64, "Greater", False),
+    ],
+    ids=["a picture", "a picture in black and white", "the only input", "a padding mask"],
+)
+def test_an_input_stays_raw_until_a_layer_has_taken_it_in(name, type, skip, is_raw):
+    graph, rng = detectors.Graph(), np.random.default_rng(0)
+    given = graph.input(name, ["rows", 4], type)
+    zero = np.zeros((), onnx.helper.tensor_dtype_to_np_dtype(type))
+    late = graph.Cast(graph.Greater(given, zero) if skip == "Greater" else given, to=onnx.TensorProto.FLOAT)
+    value = graph.Tanh(graph.MatMul(graph.Cast(given, to=onnx.TensorProto.FLOAT), rng.normal(size=(4, 4))))
+    value = graph.Relu(graph.Concat(value, late, axis=1))
+    value = graph.Tanh(graph.MatMul(value, rng.normal(size=(8, 4))))
+    graph.output("y", graph.MatMul(value, rng.normal(size=(4, 4))), ["rows", 4])
+    export = export_source(graph.file()).export
+    assert [split_settings.carries_inputs(export, block) for block in range(export.block_count)] == [
+        True,
+        is_raw,
+        False,
+    ]
+
+
 def test_the_runs_of_a_large_request_overlap_and_may_return_in_any_order():
     files, (*_, large) = with_random_rows(dense("rows"))
     chain = cut_evenly(files, 4, max_batch=8, recodes=True)
