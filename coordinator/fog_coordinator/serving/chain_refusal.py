@@ -85,7 +85,9 @@ def _shortage(export: Export, plan: CutKeys, offers: Mapping[str, ServingTask], 
         return f"raw inputs cross {'the' if count else 'every'} cut, and too few nodes may see them"
     largest_mb = split_settings.streaming_bytes(export) / 1e6
     lack = f"{missing_mb * len(offers)} MB are missing" + f", {missing_mb} MB on each node" * (len(offers) > 1)
-    if count:
+    if not missing_mb:
+        lack = "its helpers hold other blocks for other entries; add a node, or stop serving and start again"
+    elif count:
         lack = f"a stage lacks {missing_mb} MB" if missing_mb < MAX_MISSING_MB else "policies bar these cuts"
     elif not export.borders:
         lack = f"{split_settings.no_cut_reason(export)}; it needs {largest_mb:.0f} MB"

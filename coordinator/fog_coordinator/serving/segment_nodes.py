@@ -57,7 +57,8 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
         return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - process_bytes))
     if node.free_bytes is None:
         return MAX_SAFE_INTEGER
-    available_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
+    overbooked_bytes = max(0, node.serving_bytes - (node.profile.memory_bytes or MAX_SAFE_INTEGER))
+    available_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0) - overbooked_bytes
     return max(0, min(MAX_SAFE_INTEGER, available_bytes - process_bytes))
 
 
@@ -87,6 +88,7 @@ class HelperPool:
         self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
         self.entries = {node.node for node in selected_nodes(job, file, node_table)}.union(job.roster)
         """The nodes that the job selects as entries."""
+        self.entry_capacities = {block_capacity_bytes(job, node) for node in map(node_table.get, job.roster) if node}
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The possible helpers by (tier, site). The site is empty for nodes that may help entries of any site."""
         for node in node_table:

@@ -282,7 +282,10 @@ class CutChooser:
             return None
         if not choice.is_paced:
             return costs.best_chain()
-        hops = paced_hops(served.export, self._split_state.plan, entry, helpers)
+        # Entries that share helpers need the same cuts, so these suit the smallest entry if they can.
+        smallest = replace(entry, capacity_bytes=min([entry.capacity_bytes, *self._pool.entry_capacities]))
+        export, plan = served.export, self._split_state.plan
+        hops = paced_hops(export, plan, smallest, helpers) or paced_hops(export, plan, entry, helpers)
         return chain if costs.allows(chain := SegmentChain(self._task, served.version, hops)) else None
 
     def _change_chain(

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
+from fog_coordinator.serving.segment_nodes import block_capacity_bytes
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
@@ -30,18 +31,25 @@ def deep(seed=0):
 
 
 class Boards(SplitWorld):
-    """Each board has room for `blocks` of the model's blocks. The cloud's node has none."""
+    """Each board has room for `blocks` of the model's blocks. The cloud's node has none.
 
-    def __init__(self, count, blocks, **entry_profile):
+    `entries` gives that number for each of the first boards, which take the requests.
+    """
+
+    def __init__(self, count, blocks, entries=(), **entry_profile):
         super().__init__(tuple(NodeSpec(f"pi-{n + 1}", "edge", "home") for n in range(count)), FLEET)
-        self.room_bytes = int(1.06 * blocks_memory_bytes(deep().export, range(1, blocks + 1)))
+        rooms = {f"pi-{n + 1}": each for n, each in enumerate(entries or [blocks])}
+        self.room_bytes = {
+            name: int(1.06 * blocks_memory_bytes(deep().export, range(1, rooms.get(name, blocks) + 1)))
+            for name in self.nodes
+        }
         for name, node in self.nodes.items():
-            memory = SERVING_WORKER_BYTES + (self.room_bytes if name.startswith("pi") else -1)
+            memory = SERVING_WORKER_BYTES + (self.room_bytes[name] if name.startswith("pi") else -1)
             fields = entry_profile if name == "pi-1" else {}
             node.profile = replace(node.profile, memory_bytes=memory, memory_free_bytes=memory, **fields)
         self.add_export(deep())
-        self.submit(serving_job(method={"name": "serve", "cut": "auto"}, nodes={"select": {"names": ["pi-1"]}}))
-        self.wait_until(lambda: self.cut().settled)
+        self.submit(serving_job(method={"name": "serve", "cut": "auto"}, nodes={"select": {"names": [*rooms]}}))
+        self.wait_until(lambda: all(self.cut(name).settled for name in rooms))
         self._watch_memory()
 
     def _watch_memory(self):
@@ -53,7 +61,7 @@ class Boards(SplitWorld):
                 held = [
                     (each.export, blocks) for each, blocks in spans if not (each.split.streams and len(blocks) == 24)
                 ]
-                assert joint_memory_bytes(held) <= self.room_bytes, name
+                assert joint_memory_bytes(held) <= self.room_bytes[name], name
         self.kernel.after(0.25, self._watch_memory)
 
     def stages(self):
@@ -162,3 +170,16 @@ def test_a_chain_stays_within_the_entrys_consent():
     world = Boards(5, blocks=10, rows=RowPolicies(rows_to=NodeAllowList(), activations_to=allowed))
     assert world.stages().keys() == {"pi-1", "pi-3", "pi-5"}
     assert isinstance(world.infer("pi-1", picture_request()), InferAnswer)
+
+
+def test_unequal_entries_share_the_cuts_that_suit_the_smallest():
+    world = Boards(5, blocks=9, entries=(12, 4))
+    assert world.cut("pi-2").taken == world.cut("pi-1").taken.replace("pi-1", "pi-2")
+
+
+def test_a_reservation_beyond_a_boards_memory_gives_it_no_more_room():
+    world = Boards(4, blocks=9)
+    core = world.coordinator.core
+    job, node = core.job_table["s"].job, core.node_table.get("pi-2")
+    node.reserved_bytes[job.id] = 2 * node.profile.memory_bytes  # as for two versions, of which one is crowded out
+    assert block_capacity_bytes(job, node) == pytest.approx(world.room_bytes["pi-2"], abs=1)
