@@ -70,7 +70,8 @@ def validate_candidate(
             if assignment.slot >= 0
             and is_available(node_table.get(assignment.node))
             and not all(
-                split_state.can_run_alone(assignment.task, each.version, each.export) for each in (active, served)
+                split_state.can_run_alone(assignment.task, active.version, active.export, each.export)
+                for each in (active, served)
             )
         ]
         if too_small:

@@ -13,7 +13,7 @@ from fog_coordinator.serving.segment_nodes import block_capacity_bytes
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
-from fog_learning.serving.inference.split_settings import blocks_memory_bytes, joint_memory_bytes
+from fog_learning.serving.inference.split_settings import blocks_memory_bytes, joint_memory_bytes, streaming_bytes
 from fog_sim.links import Fleet, NodeModel
 from fog_sim.shape import NodeSpec
 from support.exported import small_export
@@ -183,3 +183,11 @@ def test_a_reservation_beyond_a_boards_memory_gives_it_no_more_room():
     job, node = core.job_table["s"].job, core.node_table.get("pi-2")
     node.reserved_bytes[job.id] = 2 * node.profile.memory_bytes  # as for two versions, of which one is crowded out
     assert block_capacity_bytes(job, node) == pytest.approx(world.room_bytes["pi-2"], abs=1)
+
+
+def test_a_version_whose_largest_block_does_not_fit_beside_the_entrys_blocks_is_not_compared():
+    world = Boards(4, blocks=9)
+    wider = small_export(1, shape=SHAPE, model={"name": "mlp", "hidden": [*[160] * 10, 290, 290, *[160] * 5]})
+    assert streaming_bytes(wider.export) < world.room_bytes["pi-1"]
+    refusal = world.expect_refusal("rollout.start", job="s", model=world.add_export(wider), policy={})
+    assert "pi-1 would lack the memory" in refusal

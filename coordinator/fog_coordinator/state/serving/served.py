@@ -124,7 +124,8 @@ class ServingJobState(Struct):
         """Whether each entry can run all of the active version by itself, as the gates of a rollout need."""
         split_state, active = self.split_state, self.active
         return split_state is None or all(
-            split_state.can_run_alone(task, active.version, active.export) for task in split_state.entries
+            split_state.can_run_alone(task, active.version, active.export, active.export)
+            for task in split_state.entries
         )
 
     def may_share_process(self, versions: Sequence[ServedVersion], memory: NodeMemory) -> bool:

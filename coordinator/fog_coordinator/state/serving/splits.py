@@ -153,9 +153,9 @@ class SplitState(Struct, dict=True):
         needed_bytes = 2 * blocks_memory_bytes(export, range(export.block_count))
         return not self.plan.is_cut or needed_bytes <= self.capacities.get(task, 0)
 
-    def can_run_alone(self, task: str, version: int, export: Export) -> bool:
-        """Whether an entry can run all blocks for a comparison, if only by loading one after the other."""
-        held_bytes = blocks_memory_bytes(export, self.loaded_blocks(task, version, export))
+    def can_run_alone(self, task: str, version: int, active: Export, export: Export) -> bool:
+        """Whether an entry can run all of `export` beside its blocks of the active version, if only one at a time."""
+        held_bytes = blocks_memory_bytes(active, self.loaded_blocks(task, version, active))
         streams = bool(export.borders) and held_bytes + streaming_bytes(export) <= self.capacities.get(task, 0)
         return streams or self.fits_all_blocks(task, export)
 
