@@ -165,12 +165,12 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     world.wait_until(lambda: "node-1" in world.answering_versions())
 
 
-def test_a_model_with_strings_is_served_but_cannot_be_split():
+def test_a_model_with_strings_is_served_and_one_without_blocks_takes_no_named_cut():
     world = ServingWorld(2)
     world.wait(3.0)
     model = world.add_model(signature=replace(SIGNATURE, inputs=(TensorSpec("words", "BYTES", (-1, 2)),)))
-    assert "takes words cannot be split" in world.expect_refusal(
-        "job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"})
+    assert "method.cut" in world.expect_refusal(
+        "job.submit", spec=serving_job(model, method={"name": "serve", "cut": "b1"})
     )
     assert [server.version for server in world.serve(model).servers().values()] == [1, 1]
 
