@@ -19,7 +19,14 @@ from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput
-from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, CrossingTensor, Export, SessionMemory, StoredFile
+from fog_common.wire.serving.deployment import (
+    DEFAULT_MAX_BATCH,
+    CrossingTensor,
+    Datatype,
+    Export,
+    SessionMemory,
+    StoredFile,
+)
 from fog_common.wire.serving.split import MAX_HOPS
 from fog_common.wire.types import Ratio, ShortStr, ShortStrs
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
@@ -225,7 +232,9 @@ def int8_ranges(shape: Sequence[int]) -> int:
     return prod(shape[:2] if len(shape) == 3 and shape[2] >= 64 else shape[:1])
 
 
-def packed_bytes(datatype: str, shape: Sequence[int], coding: Coding = "plain", codec: CutCodec = "float32") -> int:
+def packed_bytes(
+    datatype: Datatype, shape: Sequence[int], coding: Coding = "plain", codec: CutCodec = "float32"
+) -> int:
     """Return the size of an encoded tensor. For `coded` it is 0 unless `codec` is such a one."""
     if coding == "plain" or datatype != "FP32":
         return prod(shape) * ITEM_BYTES[datatype]
