@@ -50,14 +50,14 @@ REMOVED_FIELDS = {
     "journal/jobs.serving.rollout.has_chosen_gates",
     # The table's MAC tells the same.
     "node/assignment.new_data_rules",
-    # A serving job has no checkpoints, so its messages were never stored.
-    "serve/message<LinkPong>.takes_requests",
 }
 OF_A_STEP = re.compile(
     r"fcddt/(front\.|message<|trunk\.(rows|heads|locals|graph|backwards|examples|loss|micro_batches|needs_whole_batch)\b"
-    r"|trunk\.phase .*heads)"
+    r"|trunk\.phase .*heads)|serve/"
 )
-"""What `fcddt` knows of a running step. Only its trunk saved checkpoints, between two steps and without messages."""
+"""What no checkpoint has held. Only the trunk of `fcddt` saved any, between two steps and without messages, and a
+serving job has none.
+"""
 
 
 @pytest.fixture

@@ -36,7 +36,10 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     unsplit = _entry_deployment(serving, node, assignment.task)
 
     def with_split(release: Release) -> Release:
-        compares = unsplit.shadow or bool(unsplit.compare_on_labels)
+        # After the loss of a helper, the entry may have too many blocks of its own. The rollout then times out.
+        compares = bool(unsplit.shadow or unsplit.compare_on_labels) and split_state.can_run_alone(
+            assignment.task, unsplit.active.version, unsplit.active.export, release.export
+        )
         return replace(
             release, split=split_state.entry_split(assignment.task, release.version, release.export, compares)
         )

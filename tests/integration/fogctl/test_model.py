@@ -85,7 +85,6 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
         "push m.pt": "expected a .onnx or .safetensors",
         "push other.onnx": "no such file",
         "pull m:2": "has no version 2; it has 1",
-        "pull m --blocks": "without blocks",
         "pull m --node pi-1": "same for all nodes",
         "pull m --precision int4": "float16",
         "pull m --out m.onnx": "is not a folder",

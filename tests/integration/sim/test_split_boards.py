@@ -191,3 +191,17 @@ def test_a_version_whose_largest_block_does_not_fit_beside_the_entrys_blocks_is_
     assert streaming_bytes(wider.export) < world.room_bytes["pi-1"]
     refusal = world.expect_refusal("rollout.start", job="s", model=world.add_export(wider), policy={})
     assert "pi-1 would lack the memory" in refusal
+
+
+def test_an_entry_that_takes_over_blocks_during_a_canary_stops_comparing_if_it_lacks_the_room():
+    world = Boards(4, blocks=9)
+    world.request("rollout.start", job="s", model=world.add_export(deep(1)))
+
+    def streams():
+        return any(each.split.streams for each in world.nodes["pi-1"].core.jobs["s"].desired.deployment.releases)
+
+    world.wait_until(streams)
+    world.inject_fault("power_loss", list(world.stages())[2], 1000.0)
+    world.wait_until(lambda: not streams())
+    world.wait(3.0)
+    assert len(world.stages()) == 3 and isinstance(world.infer("pi-1", picture_request()), InferAnswer)

@@ -33,6 +33,7 @@ from fog_common.wire.types import (
     AxisLength,
     Finite,
     Hash,
+    Integer,
     Names,
     NonNegativeFloat,
     NonNegativeInt,
@@ -319,7 +320,7 @@ class CrossingTensor(Struct, frozen=True, array_like=True):
     """An input has passed no layer, and counts as raw data. `other` is a mask or a shape. Only an activation may be
     rounded on its way.
     """
-    values: Annotated[tuple[int, ...], Meta(max_length=32)] = ()
+    values: Annotated[tuple[Integer, ...], Meta(max_length=32)] = ()
     """Its values in that trial, if they may be a shape."""
 
 

@@ -12,6 +12,7 @@ from itertools import accumulate, pairwise
 from math import inf, prod
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 from onnx import GraphProto, ModelProto, TensorProto, ValueInfoProto, helper, shape_inference
@@ -20,6 +21,7 @@ from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Export, TensorSpec
 from fog_common.wire.text import printable
+from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.cut_points import DataFlow
 from fog_learning.serving.export.graph import required_inputs, restore_weights
@@ -54,9 +56,10 @@ def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) ->
     """
     export = replace(export, was_cut=True)
     try:
-        return _Cutter(export, content).cut(names)
-    except ConfigError as error:
-        return replace(export, cut_problem=printable(str(error), 300)), {}
+        cut_export, contents = _Cutter(export, content).cut(names)
+        return msgspec.json.decode(msgspec.json.encode(cut_export), type=Export), contents  # it checks the limits
+    except Exception as error:  # the file has passed its check, so whatever is odd about it, it is served whole
+        return replace(export, cut_problem=printable(str(error) or type(error).__name__, 300)), {}
 
 
 class _Cutter:
@@ -78,7 +81,8 @@ class _Cutter:
         if self._end > MAX_STEPS:
             raise ConfigError(f"it has more than {MAX_STEPS} operators")
         whole = ProbeSession(self._content)
-        trials, dtypes, length = [], whole.dtypes, signature.trial_length
+        trials: list[tuple[Feed, Feed]] = []
+        dtypes, length = whole.dtypes, signature.trial_length
         for rows, each_length in ((1, length), (2, PROBE_LENGTHS[length]), (2, length)):
             with suppress(ConfigError):
                 if len(trials) < 2:
@@ -189,7 +193,8 @@ class _Cutter:
             values = {name: value for name, value in values.items() if isinstance(value, np.ndarray)}
             for name, array in values.items():
                 is_shape = array.dtype.kind == "i" and array.size <= MAX_SHAPE_VALUES
-                yield name, (array.dtype, array.shape, tuple(array.ravel().tolist()) if is_shape else ())
+                numbers = array.astype(np.int64).clip(-MAX_SAFE_INTEGER, MAX_SAFE_INTEGER).flat if is_shape else ()
+                yield name, (array.dtype, array.shape, tuple(map(int, numbers)))
             if values.keys() >= {*self.flow.crossing(end)}:
                 start, feed = end, {name: values[name] for name in self.flow.crossing(end)}
 
