@@ -17,7 +17,7 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.messages import InferTensor, pack_texts, unpack_texts
+from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts, unpack_bytes, unpack_texts
 
 MAX_TIMESTAMP_S: Final = 1e11
 """A larger timestamp would be after the year 5138, so it must be in a smaller unit than seconds."""
@@ -37,6 +37,13 @@ def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:
     return InferTensor(
         spec.name, spec.datatype, array.shape, pack_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes()
     )
+
+
+def first_row(tensor: InferTensor) -> InferTensor:
+    shape, data = (1, *tensor.shape[1:]), tensor.data[: len(tensor.data) // tensor.shape[0]]
+    if tensor.datatype == "BYTES":
+        data = pack_bytes(unpack_bytes(tensor.data, prod(tensor.shape))[: prod(shape)])
+    return InferTensor(tensor.name, tensor.datatype, shape, data)
 
 
 def has_nan(array: NDArray[Any]) -> bool:

@@ -43,7 +43,7 @@ class BlockGraphs:
         """`streams` says that each block is loaded only while it runs."""
         self._blocks = blocks
         self.options = options
-        self._streams = streams
+        self.streams = streams
         self._last_run_s = 0.0
 
     def advance(self, feed: Feed, options: Terminable | None = None) -> tuple[Feed, list[Exit]]:
@@ -73,7 +73,7 @@ class BlockGraphs:
 
         A long run needs no warming up, so the last one counts if another would have to load each block again.
         """
-        if self._streams and self._last_run_s > 0.1:
+        if self.streams and self._last_run_s > 0.1:
             return self._last_run_s
         total_s = 0.0
         for block in self._blocks:
@@ -110,6 +110,9 @@ class SegmentSession(ModelSession):
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
         self.graphs = graphs
         self.blocks = blocks
+        self.compares_first_row = graphs.streams and bool(
+            release.export.signature.batches or release.export.independent_rows
+        )
         self.inputs = crossing_before(release.export, blocks.start)
         self.outputs = crossing_before(release.export, blocks.stop)
         signature = release.export.signature

@@ -104,6 +104,8 @@ class ModelSession:
 
     tokenizer: TextTokenizer | None = None
     review: InputReview | None = None
+    compares_first_row = False
+    """Whether a rollout compares only that row of a request, because each run would load all blocks again."""
     peak_rows = 0
     """The largest number of rows in one chunk so far."""
 

@@ -32,7 +32,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import Framing
-from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
+from fog_learning.serving.inference.arrays import array_tensor, first_row, has_nan, values_problem
 from fog_learning.serving.inference.box_agreement import box_agreement
 from fog_learning.serving.inference.checks import ITEM_BYTES, is_media, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
@@ -268,6 +268,8 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     """
     request: ShadowRequest = inputs["argument"]
     active, standby = inputs["active"], inputs["standby"]
+    if standby.compares_first_row:
+        request = replace(request, inputs=tuple(map(first_row, request.inputs)))
     # `[::order]` turns (active, standby) into the order of the runs, and back.
     order = -1 if request.standby_first else 1
     sessions = (active, standby)[::order]

@@ -38,6 +38,8 @@ from fog_learning.serving.inference import split_settings
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor, pack_bytes, pack_texts
 from fog_learning.serving.inference.onnx_sessions import CpuGraph
+from fog_learning.serving.inference.op_table import ShadowRequest
+from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.inference.split_messages import ForwardedRows
 from fog_learning.serving.inference.split_settings import CutKeys, block_flops, crossing_before
 from support import detectors
@@ -443,3 +445,14 @@ def test_a_stage_keeps_room_for_long_inputs(case):
     stage = [(export, range(export.block_count))]
     kept_bytes = split_settings.joint_memory_bytes(stage) - split_settings.joint_memory_bytes(stage, long_inputs=False)
     assert kept_bytes == pytest.approx(export.whole.size_bytes, rel=0.2)
+
+
+@pytest.mark.parametrize("name", ["distilbert", "text"])
+def test_a_streaming_entry_compares_two_versions_on_the_first_row(case, monkeypatch, name):
+    files, (_, several, *_) = case(name)
+    chain, rows, make_feed = cut_evenly(files, 1, streams=True), [], ModelSession.make_feed
+    monkeypatch.setattr(ModelSession, "make_feed", lambda self, x: rows.append(x[0].shape[0]) or make_feed(self, x))
+    session = chain.backend.sessions[1]
+    inputs = {"active": session, "standby": session, "argument": ShadowRequest(several.inputs, "auto", 0, 0)}
+    result = chain.backend.run("shadow", "entry", inputs, {})[0]["result"]
+    assert rows == [1, 1] and result.agreed == 1 and result.standby_s > 0
