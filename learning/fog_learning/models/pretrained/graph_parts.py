@@ -48,6 +48,7 @@ def without_weights(model: memoryview, file_name: str, offset: int) -> bytes:
 
     def edited(message: memoryview, position: int, path: tuple[int, ...]) -> bytes:
         parts: list[bytes | memoryview] = []
+        last: list[bytes] = []  # they override the default location, which a file may spell out after the data
         for number, content, encoded in fields_of(message):
             position += len(encoded)
             if number != path[0] or content is None or len(content) < MIN_EXTERNAL_BYTES:
@@ -57,8 +58,8 @@ def without_weights(model: memoryview, file_name: str, offset: int) -> bytes:
             else:
                 place = {"location": file_name, "offset": position - len(content), "length": len(content)}
                 entries = (_field(1, key.encode()) + _field(2, str(value).encode()) for key, value in place.items())
-                parts += [*(_field(_TENSOR_EXTERNAL, entry) for entry in entries), _IS_EXTERNAL]
-        return b"".join(parts)
+                last = [*(_field(_TENSOR_EXTERNAL, entry) for entry in entries), _IS_EXTERNAL]
+        return b"".join([*parts, *last])
 
     return edited(model, offset, (_MODEL_GRAPH, _GRAPH_TENSOR, _TENSOR_DATA))
 
