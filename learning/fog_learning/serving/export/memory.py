@@ -19,6 +19,8 @@ from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 
+HELD_COPIES: Final = 1.04
+"""Rearranged weights are padded, and leave gaps in the heap."""
 LOAD_COPIES: Final = 2.15
 """The copies that a loading session holds of what it parses (read and parsed), and of the weights that it computes or
 converts (as stored, and rearranged for the runtime's kernels).
@@ -33,6 +35,8 @@ TOKENIZER_COPIES: Final = 30
 """The memory of a tokenizer's tables, as a multiple of the size of its JSON."""
 STREAMED_OPS: Final = ("MatMul", "Gemm", "MatMulInteger", "Gather", "Add")
 """Operators whose weights the runtime takes as they are stored."""
+WIDENING_OPS: Final = {"Cast": 1, "DequantizeLinear": 4}
+"""Operators that turn stored weights into float32, with the size of the unused form as a multiple of the stored one."""
 FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 """Operators that write into the output of a convolution before them."""
 
@@ -44,7 +48,7 @@ def estimate_session_memory(content: bytes, constant_bytes: int, row_bytes: int,
     others for one row.
 
     The runtime reads large weights from the file one by one, and holds each twice only while it rearranges it. But it
-    converts all convolutions before it frees any, and so it does with weights that are computed, as from float16.
+    converts all convolutions before it frees any, and so it does with other weights that are computed.
     """
     parsed = without_weights(memoryview(content), "", 0)
     model = ModelProto.FromString(parsed)
@@ -52,13 +56,24 @@ def estimate_session_memory(content: bytes, constant_bytes: int, row_bytes: int,
         tensor.name: int(tensor.external_data[-1].value) for tensor in model.graph.initializer if tensor.external_data
     }
     users = {name: node.op_type for node in model.graph.node for name in node.input}
+    # `constant_bytes` counts these weights twice, but the runtime keeps only the float32 of a cast, and only the int8.
+    widened = {
+        node.input[0]: node for node in model.graph.node if node.op_type in WIDENING_OPS and node.input[0] in sizes
+    }
+    for name, node in widened.items():
+        constant_bytes -= sizes[name] * WIDENING_OPS[node.op_type]
+        users[name] = users.get(node.output[0], "")
     weight_bytes = max(constant_bytes, len(content))
-    converted_bytes = weight_bytes - sum(size for name, size in sizes.items() if users.get(name) in STREAMED_OPS)
+    halves = {name: sizes[name] for name, node in widened.items() if node.op_type == "Cast"}
+    sizes |= {name: 2 * size for name, size in halves.items()}
+    streamed_bytes = sum(size for name, size in sizes.items() if users.get(name) in STREAMED_OPS)
+    converted_bytes = max(0, weight_bytes - streamed_bytes)
+    converted_bytes += sum(size for name, size in halves.items() if users[name] not in STREAMED_OPS)
     largest_bytes = max((size for name, size in sizes.items() if users.get(name) != "Gather"), default=0)
     tokenizer = next((prop.value for prop in model.metadata_props if prop.key == "tokenizer"), "")
     # The size of one row, with every other dynamic axis taken as 1.
     input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
-    resident_bytes = weight_bytes + (TOKENIZER_COPIES * len(tokenizer) if signature.text else 0)
+    resident_bytes = int(HELD_COPIES * weight_bytes) + (TOKENIZER_COPIES * len(tokenizer) if signature.text else 0)
     return SessionMemory(
         load_bytes=resident_bytes
         + largest_bytes

@@ -75,9 +75,8 @@ class _BlockOpener:
         self._max_batch = int(params["max_batch"])
         self._export = export = release.export
         self.streams = bool(release.split and release.split.streams) and len(blocks) == export.block_count
-        # The limit is for inputs of any size. Other models get room for an estimate that is too low.
-        copies = 0 if self.streams else 1 if has_varying_cost(export.signature) else 2
-        memory_bytes = copies * joint_memory_bytes([(export, blocks)], long_inputs=False)
+        is_limited = has_varying_cost(export.signature) and not self.streams
+        memory_bytes = joint_memory_bytes([(export, blocks)], long_inputs=False) if is_limited else 0
         self._open = backend.block_opener(store, memory_bytes, int(params["run_bytes"]))
         self._opened_any = False
         self.first_graph: Callable[[], Runnable]
@@ -133,8 +132,7 @@ class _BlockOpener:
             return join_blocks([load_file(store, file) for file in files])
 
         if (graph := backend.graphs.get(key)) is None:
-            if self.streams:
-                return_freed_memory()  # the next block seldom fits into the place of the last
+            return_freed_memory()  # the next block seldom fits into the place of the last
             graph = self._open(export, read() if len(files) > 1 else None)
             if not self._opened_any:
                 self._opened_any = True

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pytest
 import torch
-from onnx import ModelProto
+from onnx import ModelProto, helper, numpy_helper
 
 import foglearn
 from fog_common.files.folder import FolderFileStore
@@ -23,6 +23,7 @@ from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained.base_file import find_base
 from fog_learning.serving.export.graph import INPUT, ExpressionWriter, batched_value_info, serialize
 from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.source import export_source
 from support.pretrained import checkpoint, write_photos
 
 CHECK = (sys.executable, "-m", "fog_learning.serving.export")
@@ -88,3 +89,29 @@ def test_the_coordinator_exports_the_result_of_a_chain_once_it_has_the_base(tmp_
     photos = np.random.default_rng(0).integers(0, 256, (3, *inputs.shape)).astype(np.float32)
     scores = ProbeSession(store.path(export.whole.digest).read_bytes()).run({INPUT: photos})[0]
     assert np.allclose(scores, foglearn.load(result)(torch.from_numpy(photos)).detach(), atol=1e-4)
+
+
+@pytest.mark.parametrize(("stored_as", "held_share"), [("float32", 1), ("float16", 1), ("int8", 0.25)])
+def test_the_estimate_counts_each_weight_once_in_the_form_that_the_runtime_keeps(stored_as: str, held_share: float):
+    model = layers(8, 512)
+    weight_bytes = model.ByteSize()
+    graph = model.graph
+    for weight in list(graph.initializer) if stored_as != "float32" else ():
+        name, values = weight.name, numpy_helper.to_array(weight) * 512
+        weight.CopyFrom(numpy_helper.from_array(values.astype(stored_as), f"{name}.stored"))
+        cast = helper.make_node("Cast", [weight.name], [name], to=1)
+        scaled = helper.make_node("DequantizeLinear", [weight.name, "step"], [name])
+        graph.node.insert(0, cast if stored_as == "float16" else scaled)
+    graph.initializer.append(numpy_helper.from_array(np.array(0.01, np.float32), "step"))
+    memory = export_source(model.SerializeToString()).export.memory
+    assert memory.held_bytes == pytest.approx(held_share * weight_bytes, rel=0.1)
+    assert memory.load_bytes < 1.3 * memory.held_bytes
+
+
+def test_a_file_that_spells_out_that_its_weights_are_inside_is_checked_and_cut(tmp_path: Path):
+    """The package `onnx` writes this into every model that it has loaded with external data."""
+    model = layers(4, 200)
+    for weight in model.graph.initializer:
+        weight.data_location = weight.DEFAULT
+    (file := tmp_path / "m.onnx").write_bytes(model.SerializeToString())
+    assert len(msgspec.json.decode(run(*CHECK, file, tmp_path / "files").stdout, type=Export).blocks) > 1
