@@ -60,6 +60,7 @@ PARTS: Final = {
     "movement": Part("movement.scale:measure", "the planning of data movement"),
     "serving": Part("serving.live:measure", "serving, beside a bare ONNX Runtime session"),
     "cut": Part("serving.cut:measure", "serving a model that is cut in two"),
+    "stages": Part("serving.stages:measure", "ViT-base on small boards, beside ONNX Runtime alone", on_request=True),
     "marl": Part("teams:measure", "multi-agent learning in one process, beside a plain loop"),
     "learner": Part("learner:measure", "a Learner, beside its plain script"),
     "segments": Part("cut.resnet:measure", "a cut ResNet-18, beside plain torch and its pipelining", on_request=True),

@@ -32,7 +32,7 @@ from fog_common.bus.packets import publish_header
 from fog_common.wire import topics
 from fog_common.wire.api.requests import SetNode
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.inference.split_settings import row_bytes
+from fog_learning.serving.inference.split_settings import cut_bytes
 from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -88,21 +88,22 @@ def measure() -> dict[str, dict[str, Any]]:
         uncut = MeasuredJob(served, [served.pid])
         jobs = (cut, uncut, int8)
         export = export_source(served.result).export
-        cut_tensor = export.borders[CUT].tensor
+        next_block = list(export.borders).index(CUT) + 1
+        sent_bytes = cut_bytes(export, next_block)
         access = admit_observer(fleet)
         tls_files = (access.tls_ca, access.tls_cert, access.tls_key)
         for job in jobs:
             job.measure_load(len(IMAGES), IN_FLIGHT)
         with (
             reference_process(
-                "pingpong", str(access.port), str(row_bytes(export.signature.outputs[0])), *tls_files
+                "pingpong", str(access.port), str(cut_bytes(export, export.block_count)), *tls_files
             ) as far_end_pid,
             near_end(access.port, tls_files) as paho,
         ):
-            latency = _latency(jobs, partial(paho.round_trip, bytes(row_bytes(cut_tensor))))
+            latency = _latency(jobs, partial(paho.round_trip, bytes(sent_bytes)))
             floor = _cpu_floor(
                 uncut,
-                partial(paho.round_trip, bytes(len(IMAGES) * row_bytes(cut_tensor))),
+                partial(paho.round_trip, bytes(len(IMAGES) * sent_bytes)),
                 [os.getpid(), int(far_end_pid), cut.pids[-1]],
             )
         busy_single_images = _collect_samples(jobs, rows=1, in_flight=IN_FLIGHT)
@@ -114,9 +115,9 @@ def measure() -> dict[str, dict[str, Any]]:
             "cut_cpu_busy": _compare_samples(busy_batches, "cpu_us"),
             "cut_rate": _compare_samples(busy_single_images, "images_s"),
             "cut_rate_32": _compare_samples(busy_batches, "images_s"),
-            "cut_bytes": _overhead_bytes(access, cut, row_bytes(cut_tensor), IDLE_PAUSE_S)
-            | {"float32": row_bytes(cut_tensor), "int8": row_bytes(cut_tensor, "int8")},
-            "cut_bytes_busy": _overhead_bytes(access, cut, row_bytes(cut_tensor), 0.0),
+            "cut_bytes": _overhead_bytes(access, cut, sent_bytes, IDLE_PAUSE_S)
+            | {"float32": sent_bytes, "int8": cut_bytes(export, next_block, "int8")},
+            "cut_bytes_busy": _overhead_bytes(access, cut, sent_bytes, 0.0),
             "cut_rss_mb": {
                 name: memory_mb(pid)["value"]
                 for name, pid in zip(("value", "segment", "uncut"), (*cut.pids[:2], served.pid), strict=True)
