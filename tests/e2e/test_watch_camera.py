@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
 import time
 from itertools import count
 
 import numpy as np
+import onnx
 import pytest
 from PIL import Image
 
 from e2e.conftest import ServeOnlyFleet
-from fog_common.wire.api.requests import ReadRollout, StartRollout
+from fog_common.wire.api.requests import ReadRollout, SetNode, StartRollout
 from foglearn import connection
 from foglearn.exporting import roll_out
+from foglearn.registry import Registry
 from support.pretrained import checkpoint
 from support.serve_only import serve_only_python
 
@@ -39,6 +42,24 @@ class Camera(threading.Thread):
     def close(self):
         self.stopped.set()
         self.join()
+
+
+def large_stain_classifier():
+    """Its 76 MB of weights only pass on the difference between green and red in the corner of the stain."""
+    width, layers = 1536, 8
+    corner = np.zeros((3, 32, 32, width), np.float32)
+    corner[0, :8, 24:, 0], corner[1, :8, 24:, 0] = -1, 1
+    head = np.zeros((width, 2), np.float32)
+    head[0] = -1, 1
+    factors = (np.eye(width, dtype=np.float32) * (1 + layer / 10) for layer in range(layers - 2))
+    weights = [corner.reshape(-1, width), *factors, head]
+    steps = "\n".join(f"m{at} = MatMul(h{at}, w{at})\nh{at + 1} = Tanh(m{at})" for at in range(len(weights)))
+    model = onnx.parser.parse_model(
+        f"""<ir_version: 9, opset_import: ["": 18]>
+        stains (float[N, 3, 32, 32] x) => (float[N, 2] h{len(weights)}) {{ h0 = Flatten(x) {steps} }}"""
+    )
+    model.graph.initializer.extend(onnx.numpy_helper.from_array(each, f"w{at}") for at, each in enumerate(weights))
+    return model
 
 
 def eventually(find):
@@ -110,3 +131,36 @@ def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still
         assert "loses no confirmed fault (1 tested)" in client.ask(ReadRollout(job.name)).line
         fleet.kill("cloud-1")
         eventually(lambda: runs_on("agent-1"))
+        job.stop()
+
+        # A pushed model fits no node, so it is spread over equal boards, and a lost stage moves to another.
+        camera.is_stained = False
+        fleet.kill("agent-1")
+        fleet.start_agent("agent-1", sources={"gate": {"folder": str(camera.folder)}}, policy=policy, memory_mb=180)
+        for board in ("agent-2", "agent-3", "agent-4"):
+            client.ask(SetNode(board, tier="edge", site="home", rights=("aggregate", "see_samples")))
+            fleet.start_agent(board, memory_mb=180)
+        fleet.wait_for_nodes(client, 4)
+        onnx.save(large_stain_classifier(), file := tmp_path / "stains.onnx")
+        Registry(client).push(file, image={"scale": (0, 1), "fit": "stretch"}, classes=("clean", "stained"))
+        job = api.serve("stains", sources="gate", hold=1, alarm="stained", changes={"method.cut": "auto"}, timeout=300)
+
+        def helpers():
+            (chain,) = [each.cut.taken for each in job.status().serving.nodes if each.cut]
+            return re.findall(r"on (agent-[234])", chain)
+
+        def open_alarms():
+            return [each for each in api.alarms.list() if each.model == "stains" and each.ended_at is None]
+
+        has_taken(10)
+        assert not open_alarms()
+        camera.is_stained = True
+        (alarm,) = eventually(open_alarms)
+        assert eventually(lambda: api.alarms.evidence(alarm.number).photos)
+        lost = helpers()[0]
+        fleet.kill(lost)
+        eventually(lambda: helpers() and lost not in helpers())
+        camera.is_stained = False
+        eventually(lambda: not open_alarms())
+        camera.is_stained = True
+        assert [(each.number, each.count) for each in eventually(open_alarms)] == [(alarm.number, 2)]
