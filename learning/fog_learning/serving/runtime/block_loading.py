@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_common.files.store import FileStore, load_file
-from fog_common.system.heap import return_freed_memory
+from fog_common.system.heap import release_library_pages, return_freed_memory
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Export, Release, Signature, StoredFile
 from fog_learning.core.backend import OpResult
@@ -60,6 +60,8 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
                 session.read_metadata(opener.first_graph())
     except Exception as error:
         return {"result": describe_load_error(error, error_prefix)}, {}
+    if release.split and release.split.is_tight:
+        release_library_pages()
     if len(blocks) == release.export.block_count:
         backend.sessions[release.version] = session
     return {"session": session, "result": ""}, {}
@@ -75,8 +77,9 @@ class _BlockOpener:
         self._max_batch = int(params["max_batch"])
         self._export = export = release.export
         self.streams = bool(release.split and release.split.streams) and len(blocks) == export.block_count
-        is_limited = has_varying_cost(export.signature) and not self.streams
-        memory_bytes = joint_memory_bytes([(export, blocks)], long_inputs=False) if is_limited else 0
+        # The limit is for inputs of any size. Other models get room for an estimate that is too low.
+        copies = 0 if self.streams else 1 if has_varying_cost(export.signature) else 2
+        memory_bytes = copies * joint_memory_bytes([(export, blocks)], long_inputs=False)
         self._open = backend.block_opener(store, memory_bytes, int(params["run_bytes"]))
         self._opened_any = False
         self.first_graph: Callable[[], Runnable]
