@@ -188,7 +188,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     "cut_bytes_busy": unbounded("the same for requests without a pause, which share acknowledgements"),
     "cut_rss_mb": unbounded("peak memory of the entry's worker after all the load above, MB"),
     # -- stages
-    "stage_memory": at_most(1.2, "ViT-base on four boards: peak memory of a worker / of ONNX Runtime; the worst stage"),
+    "stage_memory": at_most(1.2, "ViT-base in four, one request: a worker's peak / ONNX Runtime's; the worst stage"),
+    "stage_memory_busy": unbounded("the same after ten seconds with four requests in flight"),
     "stage_rate": at_least(1.6, "requests/s of two stages on two cores / of the whole model on one"),
     "stage_whole_mb": at_most(600, "peak memory of the worker that serves it whole, MB"),
     "stage_difference": at_most(1e-5, "largest difference between the outputs of four stages and of the whole model"),

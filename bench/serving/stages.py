@@ -1,8 +1,8 @@
 """Serves ViT-base whole on a board of 600 MB, in two stages on such boards, and in four on boards of 300 MB.
 
-Each of the four stages is compared with a process that runs the same blocks in ONNX Runtime alone. The whole model and
-the two stages take turns in answering, with one thread a worker. The weights are random, because no figure depends on
-them.
+Each of the four stages is compared with a process that runs the same blocks once in ONNX Runtime alone. The whole model
+and the two stages take turns in answering, with one thread a worker. The weights are random, because no figure depends
+on them.
 """
 
 from __future__ import annotations
@@ -83,14 +83,16 @@ def measure() -> dict[str, dict[str, Any]]:
             return http_loop(entries[job].url, build_http_request(job, PHOTO), IN_FLIGHT, TURN_S)[1]
 
         rates = [(rate("whole"), rate("two")) for _ in range(TURNS)]
-        rate("four")
         chain = entries["four"].cut
         assert chain
         lasts, boards = zip(*re.findall(r"(\S+) on ([\w-]+)", chain.taken), strict=True)
         ours = [peak_mb(*fleet.workers_of(node)) for node in boards]
+        rate("four")
+        busy = [peak_mb(*fleet.workers_of(node)) for node in boards]
         plain = plain_peaks(folder, export, [blocks.index(last) + 1 for last in lasts])
         return {
             "stage_memory": {"value": max(np.divide(ours, plain)), "mb": _listed(ours), "plain_mb": _listed(plain)},
+            "stage_memory_busy": {"value": max(np.divide(busy, plain)), "mb": _listed(busy)},
             "stage_rate": {
                 "value": median(two / whole for whole, two in rates),
                 "whole_s": median(whole for whole, _ in rates),
