@@ -69,7 +69,7 @@ def test_named_blocks_and_side_heads_stay(folder: Path) -> None:
     world.submit(world.job("c1"))
     world.settle()
     new = stored_export(world)
-    assert new.was_cut and list(new.borders) == list(old.borders) and new.exits == old.exits != {}
+    assert new.cutting and list(new.borders) == list(old.borders) and new.exits == old.exits != {}
     assert new.borders["c1"].tensor.name == old.borders["c1"].tensor.name
 
 
@@ -119,4 +119,4 @@ def test_a_recorded_version_changes_only_its_blocks_and_estimate(record: str) ->
     world.wait(3.0)
     old, new = version.exports["float32"], stored_export(world)
     changed = {name for name in Export.__struct_fields__ if getattr(old, name) != getattr(new, name)}
-    assert "was_cut" in changed <= {"was_cut", "cut_problem", "blocks", "borders", "flops", "memory", "memory_bytes"}
+    assert "cutting" in changed <= {"cutting", "blocks", "borders", "flops", "memory", "memory_bytes"}

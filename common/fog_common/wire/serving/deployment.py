@@ -388,8 +388,20 @@ class ExportParts(Struct, frozen=True):
     """The rest of the graph."""
 
 
+class Cutting(Struct, frozen=True):
+    """What the check has learned while it cut a model."""
+
+    problem: Text = ""
+    """Why the model has no blocks."""
+    independent_rows: bool = False
+    """The rows of a request may run singly, although free axes keep those of different requests apart."""
+
+
 class Export(Struct, frozen=True):
-    """A version of a model as ONNX files of one precision."""
+    """A version of a model as ONNX files of one precision.
+
+    It must not get a 16th field. msgspec would then encode it with a longer header, and stored tables would not verify.
+    """
 
     precision: Precision
     whole: StoredFile
@@ -417,17 +429,13 @@ class Export(Struct, frozen=True):
     """UNSET in an export that an older foglearn made."""
     parts: ExportParts | UnsetType = UNSET
     """If set, a node downloads these files in place of `whole`."""
-    was_cut: bool | UnsetType = UNSET
-    """Whether the check has looked for places to cut the finished graph, even if it has found none."""
-    cut_problem: Text | UnsetType = UNSET
-    """Why it has found none."""
-    independent_rows: bool | UnsetType = UNSET
-    """The rows of a request may run singly, although free axes keep those of different requests apart."""
+    cutting: Cutting | UnsetType = UNSET
+    """It is set once the check has looked for places to cut the finished graph, even if it has found none."""
 
     @property
     def is_outdated(self) -> bool:
         """Whether an older foglearn has estimated its memory and made its blocks."""
-        return bool(self.memory_bytes) and not self.was_cut
+        return bool(self.memory_bytes) and not self.cutting
 
     @property
     def block_count(self) -> int:

@@ -19,7 +19,7 @@ from onnx import GraphProto, ModelProto, TensorProto, ValueInfoProto, helper, sh
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
-from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Export, TensorSpec
+from fog_common.wire.serving.deployment import CrossingTensor, CutPoint, Cutting, Export, TensorSpec
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_learning.models.pretrained.graph_parts import without_weights
@@ -54,12 +54,12 @@ def cut_into_blocks(export: Export, content: bytes, names: Mapping[str, str]) ->
     `content` is the checked file `export.whole`. `names` has the output tensor of each block that the model's author
     has named, in order.
     """
-    export = replace(export, was_cut=True)
+    export = replace(export, cutting=Cutting())
     try:
         cut_export, contents = _Cutter(export, content).cut(names)
         return msgspec.json.decode(msgspec.json.encode(cut_export), type=Export), contents  # it checks the limits
     except Exception as error:  # the file has passed its check, so whatever is odd about it, it is served whole
-        return replace(export, cut_problem=printable(str(error) or type(error).__name__, 300)), {}
+        return replace(export, cutting=Cutting(printable(str(error) or type(error).__name__, 300))), {}
 
 
 class _Cutter:
@@ -95,7 +95,7 @@ class _Cutter:
                     )
         has_rows = not signature.batches and all(spec.shape[:1] == (-1,) for spec in signature.inputs)
         if has_rows and has_independent_rows(whole, PROBE_LENGTHS[length]):
-            self._export = replace(self._export, independent_rows=True)
+            self._export = replace(self._export, cutting=Cutting(independent_rows=True))
         del whole
         tensors = self._describe_tensors([feed for feed, _ in trials])
         sizes = {

@@ -111,7 +111,7 @@ class SegmentSession(ModelSession):
         self.graphs = graphs
         self.blocks = blocks
         self.compares_first_row = graphs.streams and bool(
-            release.export.signature.batches or release.export.independent_rows
+            release.export.signature.batches or (release.export.cutting and release.export.cutting.independent_rows)
         )
         self.inputs = crossing_before(release.export, blocks.start)
         self.outputs = crossing_before(release.export, blocks.stop)
@@ -125,7 +125,12 @@ class SegmentSession(ModelSession):
     def _runs_row_by_row(self, feed: Feed) -> bool:
         """So do long texts, which then overlap along the chain, and need the memory of only one."""
         export, shapes = self._release.export, [array.shape for array in feed.values()]
-        if export.independent_rows and len({shape[0] for shape in shapes}) == 1 and shapes[0][0] > 1:
+        if (
+            export.cutting
+            and export.cutting.independent_rows
+            and len({shape[0] for shape in shapes}) == 1
+            and shapes[0][0] > 1
+        ):
             trial_values = sum(prod(tensor.shape) for tensor in crossing_before(export, 0))
             if sum(map(prod, shapes)) > run_rows(export) * trial_values:
                 return True

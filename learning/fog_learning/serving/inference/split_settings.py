@@ -164,8 +164,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 def no_cut_reason(export: Export) -> str:
-    if export.cut_problem:
-        return f"the model has no place to cut, since {export.cut_problem}"
+    if export.cutting and export.cutting.problem:
+        return f"the model has no place to cut, since {export.cutting.problem}"
     return "its export could not be cut (`fogctl model show` says why)"
 
 
