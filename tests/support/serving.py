@@ -14,7 +14,7 @@ from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ReadJob, SubmitJob
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
-from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
+from fog_common.wire.serving.deployment import Cutting, Export, Signature, TensorSpec
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 from foglearn.job_polling import wait_until_serving
@@ -47,7 +47,7 @@ def standin_version(
         name=name,
         source=file,
         format="onnx",
-        exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory, was_cut=True)},
+        exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory, cutting=Cutting())},
         **fields,
     )
 

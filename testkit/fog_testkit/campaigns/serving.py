@@ -31,7 +31,7 @@ from fog_common.wire.api.requests import ReadRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import ChunkQuery
-from fog_common.wire.serving.deployment import Export, ServingState
+from fog_common.wire.serving.deployment import Cutting, Export, ServingState
 from fog_sim.faults import FLEET_FAULTS, NODE_FAULTS, Fault, FaultKind, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import Group, nodes_of_groups
@@ -300,7 +300,7 @@ class ServingRun:
         """Register the next version of the model, which is named "m", and return its file."""
         coordinator = self.world.coordinator
         content = f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
-        export = Export("float32", stored_file(content), SIGNATURE, VERSION_BYTES)
+        export = Export("float32", stored_file(content), SIGNATURE, VERSION_BYTES, cutting=Cutting())
         file = coordinator.add_model("m", content, exports={"float32": export}).source
         if flaw == "damaged":
             coordinator.files.contents[file.digest] = b"?" + content[1:]

@@ -14,7 +14,7 @@ from fog_common.wire.api.requests import ListJobs, PlanJob, StartLoop
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
-from fog_common.wire.serving.deployment import Export, SessionMemory
+from fog_common.wire.serving.deployment import Cutting, Export, SessionMemory
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.split_settings import crossing_before
@@ -39,7 +39,7 @@ def large_export(has_blocks: bool = True, is_raw: bool = False) -> Export:
         for name, each in export.borders.items()
     }
     export = replace(export, borders=borders, memory=SessionMemory(400 * MB, 400 * MB, 0), memory_bytes=400 * MB)
-    return export if has_blocks else replace(export, borders={}, blocks={}, cut_problem="it is one layer")
+    return export if has_blocks else replace(export, borders={}, blocks={}, cutting=Cutting("it is one layer"))
 
 
 def boards(
