@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import FileStore, load_file
 from fog_common.system.heap import release_library_pages, return_freed_memory
 from fog_common.wire.data.inputs import Scale
@@ -60,7 +61,7 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
                 session.read_metadata(opener.first_graph())
     except Exception as error:
         return {"result": describe_load_error(error, error_prefix)}, {}
-    if release.split and release.split.is_tight:
+    if release.split and release.split.is_tight and isinstance(inputs["files"], FolderFileStore):  # not simulated
         release_library_pages()
     if len(blocks) == release.export.block_count:
         backend.sessions[release.version] = session
