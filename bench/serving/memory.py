@@ -57,13 +57,13 @@ def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
 
     Each size runs twice, with JPEGs if the model takes images.
     """
-    with serving(source, deadline_s=600) as (client, export, pid, _):
+    with serving(source, deadline_s=600, queue_mb=32) as (client, export, pid, _):
         model = InferenceClient(client, "model")
         spec = export.signature.inputs[0]
         results = {}
         for rows in (4, 4, DEFAULT_MAX_BATCH, DEFAULT_MAX_BATCH):
             photos = InferTensor(spec.name, "BYTES", (rows,), pack_bytes([make_jpeg(640, 480)] * rows))
-            if export.signature.image:
+            if export.signature.accepted_image:
                 tensor = photos
             else:
                 tensor = array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))

@@ -33,7 +33,7 @@ from fog_learning.serving.runtime.backend import BlockOpener, SessionBackend
 NOMINAL_FLOPS: Final = 1e9
 """The FLOP/s that the simulator assumes when it compares the speed of two model versions. Only the ratio matters."""
 MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
-"""Above this memory per row (example), ONNX Runtime's memory patterns are off.
+"""Above this memory per row (example), ONNX Runtime's memory patterns are off, and it keeps no buffer for reuse.
 
 They speed up a small model, but double the memory of a batch.
 """
@@ -88,7 +88,7 @@ class OnnxBackend(SessionBackend):
         memory_limit = _arena_limit(export.memory_bytes, run_bytes) if has_varying_cost(export.signature) else 0
         options = session_options(self._threads, memory_limit, folder)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
-            options.enable_mem_pattern = False
+            options.enable_mem_pattern = options.enable_mem_reuse = False
         return options
 
     def _load(self, content: bytes, export: Export, options: Any) -> Runnable:
