@@ -31,7 +31,7 @@ from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
 from fog_coordinator.planning.paced_chain import has_paced_chain, paced_hops
-from fog_coordinator.serving.chain_refusal import WAITS, no_chain_reason
+from fog_coordinator.serving.chain_refusal import WAITS, WAITS, no_chain_reason
 from fog_coordinator.serving.chain_room import fit_together, share_memory, with_spares
 from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -238,7 +238,8 @@ class CutChooser:
             self._change_chain(choice, served, best, broken_reason)
             choice.reason = "" if best is not None else printable(self._no_chain_reason(served.export, problems), 1000)
             choice.awaits_helper = awaits_helper
-            others_fit = not problems and any(each.chain for each in self._cuts.versions.values())
+            may_pass = bool(problems) or choice.reason.startswith(WAITS)
+            others_fit = not may_pass and any(each.chain for each in self._cuts.versions.values())
             failed = (
                 best is None
                 and not choice.awaits_helper
