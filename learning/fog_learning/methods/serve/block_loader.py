@@ -202,7 +202,7 @@ class BlockLoader(Struct):
         if isinstance(event, OpFailed):
             self.failed[span] = event.why
         elif event.tag == (BLOCK_OP_TAG, "time"):
-            return self._record_timing(span, event.seconds)
+            return self._record_timing(span, event.seconds) or span not in self.loaded  # it may have been dropped
         elif (session := event.refs.get("session")) is None:
             self.failed[span] = event.result  # without a session, the result is the reason
         else:
