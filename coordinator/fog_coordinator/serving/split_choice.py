@@ -31,7 +31,7 @@ from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
 from fog_coordinator.planning.paced_chain import has_paced_chain, paced_hops
-from fog_coordinator.serving.chain_refusal import WAITS, WAITS, no_chain_reason
+from fog_coordinator.serving.chain_refusal import WAITS, no_chain_reason
 from fog_coordinator.serving.chain_room import fit_together, share_memory, with_spares
 from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
