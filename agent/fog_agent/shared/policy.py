@@ -333,17 +333,14 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
-        from fog_learning.serving.inference.split_settings import carries_inputs
-
         local_terms = self.to_sharing_terms(may_see_samples=True)
         sharing_nodes = {
             peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms())
             for peer in desired.placement.tasks
         }
         hops = [
-            (chain, hop, hop.first_block >= export.block_count or carries_inputs(export, hop.first_block))
+            (chain, hop, release.export.carries_inputs(hop.first_block))
             for release in desired.deployment.releases
-            for export in [release.export]
             for chain in (release.split.chains if release.split else ())
             for hop in chain.hops
         ]

@@ -33,7 +33,6 @@ from fog_learning.serving.inference.split_settings import (
     CutKeys,
     block_flops,
     blocks_memory_bytes,
-    carries_inputs,
     cut_bytes,
     frame_bytes,
     keeps_first_block,
@@ -120,7 +119,7 @@ class ChainCostModel:
         """The fraction of rows that reach each block."""
         self._message_bytes = [ENVELOPE_BYTES + size for size in _sent_bytes(export, plan, byte_inputs)]
         """The size of the message that enters each block. The last one is that with the scores."""
-        self._carries_inputs = [carries_inputs(export, block) for block in range(self._blocks)]
+        self._carries_inputs = [export.carries_inputs(block) for block in range(self._blocks)]
         self._memory_bytes = cache(
             lambda held, start, stop: blocks_memory_bytes(export, held.union(range(start, stop)))
         )

@@ -22,7 +22,6 @@ from fog_learning.serving.inference.split_settings import (
     CutKeys,
     block_flops,
     blocks_memory_bytes,
-    carries_inputs,
     cut_bytes,
     keeps_first_block,
     streaming_bytes,
@@ -81,7 +80,7 @@ def _fillers(
 
     blocks = range(int(keeps_first_block(export)), export.block_count)
     for sends_inputs in (False, True):
-        costs = _InferenceCosts(export, plan, [at for at in blocks if sends_inputs or not carries_inputs(export, at)])
+        costs = _InferenceCosts(export, plan, [at for at in blocks if sends_inputs or not export.carries_inputs(at)])
         nodes = [
             profile(task) for task in helpers if (task.may_see_inputs if sends_inputs else task.may_see_activations)
         ]

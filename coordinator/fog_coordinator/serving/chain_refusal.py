@@ -20,7 +20,7 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import group_by_value, merge_problems
 from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference import split_settings
-from fog_learning.serving.inference.split_settings import CutKeys, blocks_memory_bytes, carries_inputs
+from fog_learning.serving.inference.split_settings import CutKeys, blocks_memory_bytes
 
 WAITS: Final = "the chain waits for "
 """How a reason begins that may pass by itself."""
@@ -80,7 +80,7 @@ def _shortage(export: Export, plan: CutKeys, offers: Mapping[str, ServingTask], 
     """`missing_mb` is what each of the nodes that may take part would need in addition."""
     if len(offers) <= (count := len(plan.cuts)):
         return f"the cut needs {count} node{'s' * (count > 1)} behind the entry, and has {len(offers) - 1}"
-    raw = [carries_inputs(export, cut) for cut in plan.segment_starts(export) or range(1, export.block_count)]
+    raw = [export.carries_inputs(cut) for cut in plan.segment_starts(export) or range(1, export.block_count)]
     if any(raw) and (count or all(raw)) and not all(task.may_see_inputs for task in offers.values()):
         return f"raw inputs cross {'the' if count else 'every'} cut, and too few nodes may see them"
     largest_mb = split_settings.streaming_bytes(export) / 1e6

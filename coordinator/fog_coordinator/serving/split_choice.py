@@ -43,7 +43,7 @@ from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure
 from fog_learning.job.sections import PlacementSection
-from fog_learning.serving.inference.split_settings import AUTO, blocks_memory_bytes, carries_inputs
+from fog_learning.serving.inference.split_settings import AUTO, blocks_memory_bytes
 
 MAX_MEASUREMENT_WAIT_S: Final = 60.0
 """The longest that a first chain waits for measurements."""
@@ -412,7 +412,7 @@ class CutChooser:
         refusals = {
             hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), inputs=inputs)
             for hop in chain.hops
-            for inputs in [carries_inputs(self._serving.export_of(chain.version), hop.first_block)]
+            for inputs in [self._serving.export_of(chain.version).carries_inputs(hop.first_block)]
         }
         return self._first_problem(chain, refusals)
 

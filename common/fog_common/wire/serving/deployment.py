@@ -447,6 +447,12 @@ class Export(Struct, frozen=True):
         """The files that a node needs to run the full model."""
         return (self.parts.base, self.parts.head) if self.parts else (self.whole,)
 
+    def carries_inputs(self, block: int) -> bool:
+        """Whether raw data may cross the cut before this block, as it does for an autoencoder's score."""
+        if not 0 < block < self.block_count:
+            return True
+        return any(tensor.kind == "input" for tensor in list(self.borders.values())[block - 1].crossing or ())
+
     def session_bytes(self, rows: int) -> int:
         """Return the estimated memory of a session with batches of `rows` rows."""
         if not self.memory:

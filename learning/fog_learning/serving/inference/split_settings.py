@@ -212,11 +212,6 @@ def crossing_before(export: Export, block: int) -> tuple[CrossingTensor, ...]:
     return tuple(CrossingTensor(spec, tuple(spec.concrete_shape(1, signature.trial_length)), kind) for spec in specs)
 
 
-def carries_inputs(export: Export, block: int) -> bool:
-    """Whether raw data crosses the cut before this block, as it does for an autoencoder's score."""
-    return any(tensor.kind == "input" for tensor in crossing_before(export, block))
-
-
 def cut_bytes(export: Export, block: int, activations: CutCodec = "float32", byte_inputs: bool = False) -> int:
     """Return what one row sends into this block. `byte_inputs` says that the model's inputs fit into uint8."""
     coded: Coding = "plain" if activations == "float32" else activations if isinstance(activations, str) else "coded"

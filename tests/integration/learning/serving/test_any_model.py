@@ -327,7 +327,7 @@ def test_an_input_stays_raw_until_a_layer_has_taken_it_in(name, type, skip, is_r
     value = graph.Tanh(graph.MatMul(value, rng.normal(size=(8, 4))))
     graph.output("y", graph.MatMul(value, rng.normal(size=(4, 4))), ["rows", 4])
     export = export_source(graph.file()).export
-    assert [split_settings.carries_inputs(export, block) for block in range(export.block_count)] == [
+    assert [export.carries_inputs(block) for block in range(export.block_count)] == [
         True,
         is_raw,
         False,
