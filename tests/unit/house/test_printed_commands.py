@@ -57,9 +57,11 @@ PLAIN = set(
 )
 """The last words of expressions that give an id, a number or a keyword. None of those can need quotes."""
 PLAIN_BY_FILE = {
+    "chain_refusal.py": {"rights"},
     "enroll.py": {"token.text", "consent"},
     "model_zoo.py": {"job.model['registry']"},
     "new.py": {"job_path"},
+    "oversize.py": {"model.registry"},
     "predict.py": {"path"},
     "registry.py": {"'detectors' if option == '--boxes' else 'photos-and-sound'"},
     "sensor_demo.py": {"LEARN_S", "MODEL"},
