@@ -24,6 +24,7 @@ TRIM_THRESHOLD_BYTES: Final = 64 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+_MADV_POPULATE_WRITE: Final = 23
 
 _spare_buffer: deque[memoryview] = deque(maxlen=1)
 
@@ -81,6 +82,16 @@ def release_library_pages() -> None:
         mappings = re.findall(r"^(\w+)-(\w+) r-.p .*\.so[.\d]*\n(?:\w+:.*\n)*?Anonymous: +(\d+)", file.read(), re.M)
         for start, end in ((int(start, 16), int(end, 16)) for start, end, changed in mappings if changed == "0"):
             ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), mmap.MADV_DONTNEED)
+
+
+def copy_mapped_pages(file_name: str) -> None:
+    """Give this process its own copy of what it has privately mapped from a file, so that later damage to the file
+    cannot change it. Do nothing without /proc, or before Linux 5.14.
+    """
+    with suppress(OSError), open("/proc/self/maps") as file:
+        for first, last in re.findall(rf"^(\w+)-(\w+) rw-p .*/{re.escape(file_name)}$", file.read(), re.M):
+            start, end = int(first, 16), int(last, 16)
+            ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_POPULATE_WRITE)
 
 
 def allocate_recycled(size_bytes: int) -> memoryview:

@@ -78,8 +78,7 @@ class DataFlow:
                 self.activations.update(made)
             elif node.op_type not in _SHAPE_OPS:
                 self.activations.update(made if read & self.activations else ())
-                is_mixed = node.op_type != "Concat" and (read & self.activations) - self.raw
-                self.raw.update(made if read & self.raw and not is_mixed and node.op_type not in mask_ops else ())
+                self.raw.update(made if read & self.raw and node.op_type not in mask_ops else ())
         read_until |= {info.name: len(self.steps) for info in graph.output}
         if sum(read_until.get(name, at) - at for name, at in self._made_at.items()) > MAX_CROSSING * len(self.steps):
             raise ConfigError("its layers are joined by too many tensors")

@@ -14,6 +14,7 @@ from fog_common.errors import OpError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import FileStore, load_file
 from fog_common.system.headroom import usable_bytes
+from fog_common.system.heap import copy_mapped_pages
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.models.pretrained.base_file import file_matches
@@ -57,7 +58,9 @@ class OnnxBackend(SessionBackend):
             return super().open_stored(store, export, run_bytes)
         if not export.parts:
             content = _model_in_place(store, export.whole)
-            return self._load(content, export, self._options(export, run_bytes, str(store.folder.resolve())))
+            graph = self._load(content, export, self._options(export, run_bytes, str(store.folder.resolve())))
+            copy_mapped_pages(export.whole.digest)  # the runtime leaves the weights that it does not repack in the file
+            return graph
         from fog_learning.serving.runtime.shared_base import shared_base, takes_only_features
 
         base, head = export.parts.base, load_file(store, export.parts.head)
@@ -78,7 +81,10 @@ class OnnxBackend(SessionBackend):
 
         def open_block(export: Export, content: bytes | None) -> Runnable:
             if content is None and isinstance(store, FolderFileStore):
-                return self._load(_model_in_place(store, export.whole), export, options())
+                graph = self._load(_model_in_place(store, export.whole), export, options())
+                if memory_bytes:  # otherwise it serves a single run
+                    copy_mapped_pages(export.whole.digest)
+                return graph
             return self._load(_self_contained(content or load_file(store, export.whole)), export, options())
 
         return open_block

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.files.store import BadFile
+from fog_common.system.heap import copy_mapped_pages
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import PATCHES_OUTPUT, POOLED_OUTPUT
 from fog_learning.models.onnx_runtime import runtime_session, session_options
@@ -70,6 +71,7 @@ class SharedBase:
         options = session_options(threads, weights_folder=str(path.parent))
         options.enable_mem_pattern = False
         self.graph = CpuGraph(runtime_session(model, options=options))
+        copy_mapped_pages(path.name)
         self.heads: WeakSet[HeadGraph] = WeakSet()
         self._kept: dict[bytes, _Features] = {}
         """By the digest of the photo, oldest first."""

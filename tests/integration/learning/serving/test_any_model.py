@@ -24,6 +24,7 @@ from fog_common.wire.api.jobs import SourceInputs
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.serving.deployment import Release
+from fog_learning.core.backend import open_backend
 from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.serving.export import blocks
@@ -42,6 +43,7 @@ from fog_learning.serving.inference.op_table import ShadowRequest
 from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.inference.split_messages import ForwardedRows
 from fog_learning.serving.inference.split_settings import CutKeys, block_flops, crossing_before
+from fog_learning.validation.job_reader import job_from
 from support import detectors
 from support.box_photos import draw_photos, write_box_photos
 from support.chain import cut_evenly, served_whole
@@ -49,6 +51,7 @@ from support.exported import small_export, small_result
 from support.exported_learners import Given
 from support.machines import Trained, as_recording, cycling, hall, pump
 from support.pretrained import checkpoint, write_photos, write_texts
+from support.serving import serving_job
 from support.source_results import write_result
 
 Case = tuple[ExportFiles, list[InferRequest]]
@@ -332,6 +335,39 @@ def test_an_input_stays_raw_until_a_layer_has_taken_it_in(name, type, skip, is_r
         is_raw,
         False,
     ]
+
+
+def test_an_input_stays_raw_if_a_layers_output_is_only_added_to_it():
+    graph, rng = detectors.Graph(), np.random.default_rng(0)
+    value = graph.input("x", ["rows", 4], onnx.TensorProto.FLOAT)
+    for _ in range(2):
+        value = graph.Add(value, graph.Tanh(graph.MatMul(value, rng.normal(size=(4, 4)))))
+    graph.output("y", graph.MatMul(value, rng.normal(size=(4, 4))), ["rows", 4])
+    export = export_source(graph.file()).export
+    assert [export.carries_inputs(block) for block in range(export.block_count)] == [True, True, True]
+
+
+@pytest.mark.parametrize("op", ["load", "load_blocks"])
+def test_damage_to_a_file_does_not_change_the_model_that_was_loaded_from_it(tmp_path, op):
+    graph, rng = detectors.Graph(), np.random.default_rng(0)
+    words = graph.Gather(rng.normal(size=(10_000, 64)), graph.input("ids", ["rows"], onnx.TensorProto.INT64))
+    graph.output("y", graph.MatMul(words, rng.normal(size=(64, 4))), ["rows", 4])
+    files, store = export_source(graph.file()), FolderFileStore(tmp_path)
+    files.write(tmp_path)
+    params = {"first": 0, "end": 1, "max_batch": 1, "run_bytes": 1 << 28}
+    backend = open_backend("onnx", job_from(serving_job()), {}, 1)
+    session = backend.run(op, "t", {"argument": Release(1, files.export), "files": store}, params)[0]["session"]
+
+    def answer():
+        (output,) = session.graph.advance(feed)[0].values() if op == "load_blocks" else session.run(feed)
+        return output.copy()
+
+    feed = {"ids": np.array([5000])}
+    before = answer()
+    for digest, content in files.contents.items():
+        with store.path(digest).open("r+b") as file:
+            file.write(bytes(len(content)))
+    assert before.any() and np.array_equal(answer(), before)
 
 
 def test_the_runs_of_a_large_request_overlap_and_may_return_in_any_order():
