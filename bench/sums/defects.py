@@ -31,11 +31,11 @@ import foglearn
 from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_learning.data.images.pixels import fit_image
 from fog_learning.job.pretrained import frozen_base_of
-from fog_learning.models.photo_baseline_outputs import patches_of
 from fog_learning.models.pretrained.base_file import base_cache
 from fog_learning.serving.results.result_file import read_sums_card
-from fog_learning.sums.photos.fitter import PhotoFitter
-from fog_learning.sums.teaching.samples import AlarmSample, KeptInput, PeriodRecording
+from fog_learning.sums.baseline.photos.fitter import PhotoFitter
+from fog_learning.sums.baseline.photos.outputs import patches_of
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, PeriodRecording
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
 from fogctl.prediction.local_model import LocalModel, load_numpy_model
 from foglearn.choosing.examples import PHOTO_BASE

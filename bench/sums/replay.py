@@ -32,13 +32,13 @@ from fog_learning.core.model_card import job_card, result_metadata
 from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.models.baseline import read_baselines
-from fog_learning.models.baseline_outputs import LongWindow
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
-from fog_learning.training.backends.baseline import BaselineBackend
-from fog_learning.training.backends.baseline_refit import RefitBackend
-from fog_learning.training.backends.baseline_rounds import BaselineRounds
+from fog_learning.sums.baseline.outputs import LongWindow
+from fog_learning.training.backends.baseline.readings import BaselineBackend
+from fog_learning.training.backends.baseline.refit import RefitBackend
+from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.local_model import LocalModel
 

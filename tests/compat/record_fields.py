@@ -17,7 +17,7 @@ from fog_agent.daemon.recording.store import Recording
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.lesson_store import Entry, PeriodState
-from fog_agent.sources.sensor_store import _Stored as StoredWindows
+from fog_agent.sources.sensor.store import _Stored as StoredWindows
 from fog_agent.worker.alarms.evidence import KeptEvidence
 from fog_agent.worker.alarms.traces import Trace
 from fog_common.runtime.checkpoints.record import CheckpointRecord
@@ -29,7 +29,7 @@ from fog_learning.core.registry import METHODS, method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.baseline import FleetBaselines
 from fog_learning.models.photo_baseline import PhotoBaselines
-from fog_learning.sums.teaching.samples import AlarmSample
+from fog_learning.sums.baseline.teaching.samples import AlarmSample
 from support.releases import PastRelease
 
 STORES = Path(__file__).resolve().parent / "stores"

@@ -48,10 +48,10 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
-from fog_learning.sums.teaching.samples import is_caught
-from fog_learning.sums.teaching.stored_inputs import unpack_inputs
-from fog_learning.training.backends.baseline_refit import RefitBackend
-from fog_learning.training.backends.photo_baseline_refit import PhotoRefitBackend
+from fog_learning.sums.baseline.teaching.samples import is_caught
+from fog_learning.sums.baseline.teaching.stored_inputs import unpack_inputs
+from fog_learning.training.backends.baseline.photo_refit import PhotoRefitBackend
+from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.local_model import LocalModel
 from support.operated import OperatedFleet

@@ -28,8 +28,8 @@ from fog_common.wire.serving.alarms import AlarmReceipt
 from fog_coordinator.alarms.notifier import Notifier
 from fog_learning.models import resolve_model
 from fog_learning.serving.export.source import export_source
-from fog_learning.training.backends.baseline import BaselineBackend
-from fog_learning.training.backends.baseline_refit import RefitBackend
+from fog_learning.training.backends.baseline.readings import BaselineBackend
+from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_sim.coordinator import USER
 from fog_sim.costs import model_costs
 from fog_testkit.standins.opening import standin_backend

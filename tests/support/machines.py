@@ -13,7 +13,7 @@ from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.job.table_format import TableFormat
 from fog_learning.models.baseline import read_baselines
 from fog_learning.serving.export.source import export_source
-from fog_learning.training.backends.baseline import BaselineBackend
+from fog_learning.training.backends.baseline.readings import BaselineBackend
 from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.local_model import LocalModel
 from fogctl.prediction.log_answers import log_answers

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from fog_learning.protocols.tree.graphs import MixingWeights
+from fog_learning.protocols.consensus.graphs import MixingWeights
 
 
 def error_bound(eigenvalue: float, iterations: int, spread: float, share: float = 1.0) -> float:

@@ -12,9 +12,9 @@ import paho.mqtt.client as paho
 
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, Reading
-from fog_agent.sources.sensor_messages import Message
-from fog_agent.sources.sensor_snapshot import SensorSnapshot
-from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.sensor.messages import Message
+from fog_agent.sources.sensor.snapshot import SensorSnapshot
+from fog_agent.sources.sensor.state import SensorState
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import tensor_array

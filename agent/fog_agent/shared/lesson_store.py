@@ -23,7 +23,7 @@ from fog_agent.shared.disk_id import read_disk_id
 from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
-from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
 
 STORE_FORMAT: Final = 1
 MAX_UNASKED: Final = 200

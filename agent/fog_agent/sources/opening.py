@@ -30,7 +30,7 @@ def open_source(
         ConfigError: A file with a password or a certificate cannot be read, or a needed extra is not installed.
     """
     if config.mqtt is not None:
-        from fog_agent.sources.sensor import Sensor
+        from fog_agent.sources.sensor.source import Sensor
 
         topics, broker = config.mqtt, brokers[config.mqtt.broker]
         settings = (broker.host, broker.port, topics.filters, topics.time, topics.names, config.machine)

@@ -25,11 +25,11 @@ from fog_learning.data.series.machines import GroupRows, rows_by_group
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.fault_marks import marked_rows, read_marks
 from fog_learning.job.table_format import TableFormat
-from fog_learning.models.baseline_outputs import LongWindow
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.baseline_answers import Deadband
 from fog_learning.serving.inference.checks import data_problem
 from fog_learning.serving.inference.flat_answers import flat_answers
+from fog_learning.sums.baseline.outputs import LongWindow
 from fogctl.prediction.log_alarms import Replay, alarms_of, faults_of
 from fogctl.prediction.log_options import LogOptions
 from foglearn.long_work import long_work

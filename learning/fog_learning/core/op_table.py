@@ -138,14 +138,18 @@ _SHARED_OPS: Final = (
     # Average consensus among the nodes of a cluster. `pair` makes a node's initial value, `mix` does one iteration,
     # `settle` returns the estimate, and `join` assembles a model from slices. `spread` measures the remaining
     # disagreement from small projections (`sketch`). The `public_` ops exchange compressed values.
-    op_from_function("protocols.tree.ops.consensus:pair", "consensus", engine="plain"),
-    op_from_function("protocols.tree.ops.consensus:mix", "consensus", engine="plain"),
-    op_from_function("protocols.tree.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops),
-    op_from_function("protocols.tree.ops.public_copies:public_mix", "consensus", engine="plain", flops=codec_flops),
-    op_from_function("protocols.tree.ops.consensus:settle", "consensus", engine="plain"),
-    op_from_function("protocols.tree.ops.consensus:join", "consensus", engine="plain"),
-    op_from_function("protocols.tree.ops.consensus:sketch", "consensus", engine="plain"),
-    op_from_function("protocols.tree.ops.consensus:spread", "consensus", engine="plain"),
+    op_from_function("protocols.consensus.ops.consensus:pair", "consensus", engine="plain"),
+    op_from_function("protocols.consensus.ops.consensus:mix", "consensus", engine="plain"),
+    op_from_function(
+        "protocols.consensus.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops
+    ),
+    op_from_function(
+        "protocols.consensus.ops.public_copies:public_mix", "consensus", engine="plain", flops=codec_flops
+    ),
+    op_from_function("protocols.consensus.ops.consensus:settle", "consensus", engine="plain"),
+    op_from_function("protocols.consensus.ops.consensus:join", "consensus", engine="plain"),
+    op_from_function("protocols.consensus.ops.consensus:sketch", "consensus", engine="plain"),
+    op_from_function("protocols.consensus.ops.consensus:spread", "consensus", engine="plain"),
     # Sharing training examples (rows) with other nodes, and offloading them. `train_interval` trains on those that
     # a node processes in one period of time.
     op_from_function("protocols.offload.sharing.ops:sample_rows", "other"),

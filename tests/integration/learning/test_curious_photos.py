@@ -9,14 +9,14 @@ from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import GivenVerdict, Teaching
 from fog_learning.core.arrays import Arrays
 from fog_learning.models.photo_baseline import MAX_TAUGHT_SCENES
-from fog_learning.models.photo_baseline_outputs import SceneScorer
 from fog_learning.sums.base import symmetric_matrix
-from fog_learning.sums.photos.camera import CameraFit, Photos
-from fog_learning.sums.photos.fitter import PhotoFitter
-from fog_learning.sums.teaching.refit import MachineRefit
-from fog_learning.sums.teaching.samples import AlarmSample, KeptInput, Lesson, MachineData
-from fog_learning.training.backends.photo_baseline import PhotoBaselineBackend
-from fog_learning.training.backends.photo_parts import PhotoParts
+from fog_learning.sums.baseline.photos.camera import CameraFit, Photos
+from fog_learning.sums.baseline.photos.fitter import PhotoFitter
+from fog_learning.sums.baseline.photos.outputs import SceneScorer
+from fog_learning.sums.baseline.teaching.refit import MachineRefit
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, Lesson, MachineData
+from fog_learning.training.backends.baseline.photo_parts import PhotoParts
+from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend
 from support.few import tiered_cases
 
 PLACES, WIDTH = 64, 96

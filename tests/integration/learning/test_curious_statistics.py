@@ -13,9 +13,9 @@ from safetensors import safe_open
 
 import foglearn
 from fog_coordinator.preflight import consistency
-from fog_learning.models.baseline_outputs import arrays_of
 from fog_learning.strategies.custom import extras_of
 from fog_learning.sums.base import symmetric_matrix
+from fog_learning.sums.baseline.outputs import arrays_of
 from fog_learning.training.backends.sums import SumsBackend
 from support.data_stats import DirectStatsClient, write_table
 from support.few import tiered_cases

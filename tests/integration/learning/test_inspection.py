@@ -23,7 +23,7 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 from fog_learning.serving.results.result_file import read_sums_card
-from fog_learning.training.backends.photo_baseline import PhotoBaselineBackend
+from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend
 from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.local_model import load_numpy_model
 from foglearn.pretrained import with_pretrained_base

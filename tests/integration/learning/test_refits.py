@@ -17,7 +17,7 @@ from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.verdicts import GivenVerdict, alarm_of
 from fog_learning.models.baseline import MAX_TAUGHT_STATES
-from fog_learning.models.baseline_outputs import LongWindow
+from fog_learning.sums.baseline.outputs import LongWindow
 from foglearn.fleet.identities import Identities
 from support.machines import hall, pump
 from support.sensors import START

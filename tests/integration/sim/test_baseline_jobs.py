@@ -6,7 +6,7 @@ import pytest
 import foglearn
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import job_spec
-from fog_learning.training.backends.baseline import BaselineBackend
+from fog_learning.training.backends.baseline.readings import BaselineBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule

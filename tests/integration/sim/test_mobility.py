@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
+from fog_learning.protocols.consensus.graphs import contact_graph, edges_of
 from fog_learning.protocols.offload.movement.costs import flows_by_pair
-from fog_learning.protocols.tree.graphs import contact_graph, edges_of
 from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
 from fog_sim.mobility import contact_duration_s

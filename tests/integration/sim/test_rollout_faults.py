@@ -29,8 +29,8 @@ from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.messages import InferRequest
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
 from fog_learning.serving.inference.session import ModelSession
-from fog_learning.sums.teaching.samples import AlarmSample, KeptInput
-from fog_learning.sums.teaching.stored_inputs import pack_inputs
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput
+from fog_learning.sums.baseline.teaching.stored_inputs import pack_inputs
 from support.fed_fleet import equip
 from support.machines import Trained, hall, pump
 from support.sensors import FakeSensor

@@ -12,7 +12,7 @@ from fog_agent.daemon.recording.report import describe_dataset
 from fog_agent.daemon.recording.store import Recording, RecordingStore
 from fog_agent.daemon.recording.writers import TableWriter
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.sensor.state import SensorState
 from fog_common.errors import ConfigError
 from fog_common.wire.data.recorded_tables import recorded_name
 from fog_common.wire.data.windows import Windowing

@@ -136,6 +136,7 @@ def test_the_contract_names_whole_packages_and_follows_imports() -> None:
         "fog_common.transfer",
         "fog_common.wire",
         "fog_learning.protocols.rounds",
+        "fog_learning.protocols.consensus",
         "fog_learning.protocols.tree",
         "fog_learning.methods",
     }

@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_agent.daemon.recording.quantities import quantity_kinds, resting_quantities
 from fog_agent.daemon.recording.store import Recording
-from fog_agent.sources.sensor_times import format_seconds
+from fog_agent.sources.sensor.times import format_seconds
 from fog_common.wire.data.recordings import (
     ENDS_EARLY,
     MAX_REASON_CHARS,

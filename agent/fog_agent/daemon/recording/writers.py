@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.recording.store import TABLE_FILE, Recording, Steps
 from fog_agent.sources.base import Photo, Reading
-from fog_agent.sources.sensor_roster import MAX_NEWCOMERS, MIN_MACHINE_MESSAGES
-from fog_agent.sources.sensor_times import MAX_LATENESS_S
+from fog_agent.sources.sensor.roster import MAX_NEWCOMERS, MIN_MACHINE_MESSAGES
+from fog_agent.sources.sensor.times import MAX_LATENESS_S
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.data.recorded_tables import COLUMNS
 from fog_common.wire.serving.sources import MAX_MACHINES

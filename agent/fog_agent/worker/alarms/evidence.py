@@ -20,7 +20,7 @@ from fog_agent.worker.events.messages import Answer
 from fog_common.wire.data.evidence import MAX_PHOTOS, EvidencePhoto
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.baseline_answers import cause_text
-from fog_learning.sums.teaching.samples import AlarmSample
+from fog_learning.sums.baseline.teaching.samples import AlarmSample
 
 LEAD_POINTS: Final = 80
 MIN_LEAD_S: Final = 60.0

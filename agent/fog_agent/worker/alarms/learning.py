@@ -20,7 +20,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_common.wire.text import printable
 from fog_learning.sums.baseline.period import RowSampler
-from fog_learning.sums.teaching.interfaces import PeriodSampler
+from fog_learning.sums.baseline.teaching.interfaces import PeriodSampler
 
 MIN_SAVE_PAUSE_S, MAX_SAVE_PAUSE_S = 2.0, 300.0
 ROOM_SHARE: Final = 0.5
@@ -136,6 +136,6 @@ class LearningRecorder:
     def _sampler(self, source: str, count: int) -> PeriodSampler:
         if source not in self._cameras:
             return RowSampler(count)
-        from fog_learning.sums.photos.period import PhotoSampler
+        from fog_learning.sums.baseline.photos.period import PhotoSampler
 
         return PhotoSampler(count)

@@ -17,8 +17,8 @@ from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.sums.baseline.fitter import features_of
-from fog_learning.sums.teaching.samples import AlarmSample, KeptInput
-from fog_learning.sums.teaching.stored_inputs import pack_inputs
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput
+from fog_learning.sums.baseline.teaching.stored_inputs import pack_inputs
 
 MAX_INPUTS: Final = 24
 MAX_WINDOWS: Final = 256

@@ -8,7 +8,7 @@ from contextlib import suppress
 import msgspec
 from msgspec import Struct
 
-from fog_agent.sources.site_connections import SiteSubscription
+from fog_agent.sources.sensor.connections import SiteSubscription
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES
 from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.errors import ConfigError

@@ -15,8 +15,8 @@ from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import DTYPES, request_problem
 from fog_learning.serving.inference.messages import InferRequest, InferTensor, InferTensors, pack_texts
 from fog_learning.serving.inference.session import ModelSession
-from fog_learning.sums.teaching.samples import AlarmSample, MachineData, is_caught
-from fog_learning.sums.teaching.stored_inputs import unpack_inputs
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, MachineData, is_caught
+from fog_learning.sums.baseline.teaching.stored_inputs import unpack_inputs
 
 STEP_S: Final = 0.5
 SIMILAR_LENGTH: Final = 0.8

@@ -20,9 +20,9 @@ from msgspec import convert
 from fog_lab.papers.backend import open_torch_backend
 from fog_lab.papers.fog.grid import ClusterSchedule, Workload
 from fog_learning.core.torch_weights import Weights
+from fog_learning.protocols.consensus.graphs import metropolis_weights
+from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
-from fog_learning.protocols.tree.graphs import metropolis_weights
-from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.validation.job_reader import job_from
 
 

@@ -15,7 +15,7 @@ one trainer's numbered part of the training data), and a parent merges only disj
 
 The ops `init`, `train` and `evaluate` are those of fedavg. In addition, the param `without` names the blocks (groups of
 the model's layers) that `train` leaves out of its update, and `evaluate` takes those blocks from its input `own`. In
-`protocols/tree`, `head.py` and `consensus_head.py` list the ops of a head, and `consensus_member.py` those of a member.
+`protocols/tree`, `head.py` and `consensus_head.py` list a head's ops, and `consensus/member.py` a member's.
 
 Three settings reduce the traffic:
 
@@ -81,6 +81,8 @@ from fog_learning.methods.fog.root import Root
 from fog_learning.methods.fog.root_channel import SenderTable
 from fog_learning.methods.fog.trainer import LeafTrainer
 from fog_learning.models import MODELS, ModelSpec, placeholder_spec
+from fog_learning.protocols.consensus.member import ConsensusState
+from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
@@ -101,10 +103,9 @@ from fog_learning.protocols.secure.channel import SecureClientChannel, SecureSer
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel, CompressedMemberChannel
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
-from fog_learning.protocols.tree.consensus_member import ConsensusState
 from fog_learning.protocols.tree.head import AwaitedHeads, ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import MESSAGES, Consensus
+from fog_learning.protocols.tree.messages import MESSAGES
 from fog_learning.protocols.tree.mode_choice import ModeChooser
 from fog_learning.protocols.tree.round_call import CallState
 from fog_learning.protocols.tree.subtrees import SubtreeIndex

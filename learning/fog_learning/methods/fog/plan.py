@@ -14,8 +14,8 @@ from msgspec import Struct, field
 
 from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, OptimizerSettings
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NonNegative
+from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.offload.movement.descriptor import Movement, PlanningMethod
-from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.mode_choice import LinkCosts, Objective
 
 

@@ -18,8 +18,8 @@ from fog_common.runtime.machine import ExpiringMessage, Metrics, Ref
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_FLEET_ITEMS, Names, NonNegativeFloat, NonNegativeInt, Round, ShortStr, Text
 from fog_learning.job.sections import Count, Fraction, NonNegative
-from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch
-from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.protocols.consensus.member import ContactTimes, Epoch
+from fog_learning.protocols.consensus.settings import Consensus
 
 MAX_SPOOLED_SKETCHES: Final = 32
 """Of the reports that a peer has spooled (retained for resending), how many of the newest keep their sketches."""

@@ -50,7 +50,7 @@ uncompressed iteration.
 
 - `init`, `train`, `evaluate`, `evaluate_local`, `accumulate` and `mean` are those of fedavg. Given the param `slot`,
   `init` also reports `examples`.
-- `pair` (with n = 1 and gain = a_i), `mix`, `settle`, `sketch` and `spread` are in `protocols.tree.ops.consensus`.
+- `pair` (with n = 1 and gain = a_i), `mix`, `settle`, `sketch` and `spread` are in `protocols.consensus.ops.consensus`.
   The first three prepare the value to exchange, do one iteration, and turn the outcome into weights. The last two make
   a small random projection of a model, and measure from those how far the peers' models differ.
 - With tracking, `train` also takes the input `correction` (c_i, or 0 if it is absent) and the param `tracking`, and its
@@ -91,13 +91,13 @@ from fog_learning.methods.gossip.messages import (
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.consensus.member import ConsensusShare, ConsensusState
+from fog_learning.protocols.consensus.settings import Consensus
+from fog_learning.protocols.consensus.share_channel import PublicCopies, default_consensus_step
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState
-from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.protocols.tree.share_channel import PublicCopies, default_consensus_step
 
 
 def _compression_scheme(job: JobFile) -> Scheme | None:

@@ -55,13 +55,7 @@ from fog_learning.methods.gossip.messages import (
     SyncAnnouncement,
     SyncResult,
 )
-from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
-from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
-from fog_learning.protocols.rounds.timers import MultiTimerMachine
-from fog_learning.protocols.rounds.train_metrics import report_loss, train_metrics
-from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState, Epoch
-from fog_learning.protocols.tree.graphs import (
+from fog_learning.protocols.consensus.graphs import (
     Graph,
     MixingWeights,
     contact_graph,
@@ -70,7 +64,13 @@ from fog_learning.protocols.tree.graphs import (
     multi_site_graph,
     remove_edges,
 )
-from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.protocols.consensus.member import ConsensusShare, ConsensusState, Epoch
+from fog_learning.protocols.consensus.settings import Consensus
+from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
+from fog_learning.protocols.rounds.timers import MultiTimerMachine
+from fog_learning.protocols.rounds.train_metrics import report_loss, train_metrics
 
 TRANSFER_TIMEOUT_FACTOR: Final = 20.0
 """How many times longer than its link's rate suggests a model may take to arrive.

@@ -3,7 +3,7 @@
 This runs in the cluster's head, which assigns links and iterations ("turns" in job files), measures the error, and
 fetches the result. Member i holds a value y_i, initially its model times its example count, and a mass m_i,
 initially that count, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links
-(see `consensus_member.py`).
+(see `consensus/member.py`).
 
 The methods return commands and do no I/O. They request tensor work as ops, named computations whose params are in
 `RunOp.numbers` and whose results come back with the tag of the request. This op measures the error:
@@ -33,8 +33,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Handle, Metrics, OpParams, Ref, RunOp, Send, Tag, Waiting
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.protocols.tree.consensus_member import Epoch, sketch_seed
-from fog_learning.protocols.tree.graphs import (
+from fog_learning.protocols.consensus.graphs import (
     Graph,
     components,
     contact_graph,
@@ -47,14 +46,9 @@ from fog_learning.protocols.tree.graphs import (
     second_eigenvalue,
     subgraph,
 )
-from fog_learning.protocols.tree.messages import (
-    Consensus,
-    ConsensusDone,
-    ExtendConsensus,
-    Lineage,
-    ResultRequest,
-    StartConsensus,
-)
+from fog_learning.protocols.consensus.member import Epoch, sketch_seed
+from fog_learning.protocols.consensus.settings import Consensus
+from fog_learning.protocols.tree.messages import ConsensusDone, ExtendConsensus, Lineage, ResultRequest, StartConsensus
 from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
 DEFAULT_TOLERANCE: Final = 0.4

@@ -35,15 +35,15 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import UpdateId
+from fog_learning.protocols.consensus.member import ConsensusShare, ConsensusState, Epoch, sketch_seed
+from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.offload.movement.messages import RowPortions
 from fog_learning.protocols.rounds.sampling import SlotObservations
 from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.secure.channel import SecureClientChannel
-from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState, Epoch, sketch_seed
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,
-    Consensus,
     ConsensusDone,
     ConsensusStalled,
     ExtendConsensus,

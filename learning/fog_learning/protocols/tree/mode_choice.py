@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from fog_common.energy.hardware import LTE, WIFI
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import NonNegative, Positive
+from fog_learning.protocols.consensus.graphs import Graph
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
-from fog_learning.protocols.tree.graphs import Graph
 from fog_learning.protocols.tree.messages import Child
 
 Objective = Literal["energy", "latency", "uplink"]

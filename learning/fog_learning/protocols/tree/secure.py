@@ -18,6 +18,7 @@ from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, 
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.job.privacy import MIN_GROUP_SIZE
+from fog_learning.protocols.consensus.member import ConsensusShare
 from fog_learning.protocols.secure.channel import (
     CLIPPED_COUNT_METRIC,
     TOO_FEW_SUBJECT,
@@ -29,7 +30,6 @@ from fog_learning.protocols.secure.channel import (
 )
 from fog_learning.protocols.secure.messages import KeyRequest, LocalUpdate, SummedMetrics
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
-from fog_learning.protocols.tree.consensus_member import ConsensusShare
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import (
     Call,

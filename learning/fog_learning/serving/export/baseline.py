@@ -1,4 +1,4 @@
-"""Writes the model `baseline` as ONNX. `models/baseline_outputs.py` computes its scores with numpy.
+"""Writes the model `baseline` as ONNX. `sums/baseline/outputs.py` computes its scores with numpy.
 
 The inputs `machine` and `history` have defaults, so the file also runs on windows alone. Each row is compared with the
 states of its machine in both windows at once: these are its candidates, and those of the long window come last.
@@ -25,9 +25,9 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Array
 from fog_learning.models.baseline import THRESHOLD_SCORE, FleetBaselines, Gaussian
-from fog_learning.models.baseline_outputs import MAX_OFFSET, arrays_of
 from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, batched_value_info
 from fog_learning.serving.inference.baseline_answers import baseline_outputs
+from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of
 
 _TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL": TensorProto.BOOL}
 

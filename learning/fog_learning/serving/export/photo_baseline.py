@@ -1,4 +1,4 @@
-"""Writes what follows the base in the model `baseline` for photos. `photo_baseline_outputs.py` does the same with numpy."""
+"""Writes what follows the base in the model `baseline` for photos. `sums/baseline/photos/outputs.py` is its twin."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from fog_learning.job.pretrained import PATCHES_OUTPUT
 from fog_learning.models.baseline import THRESHOLD_SCORE
 from fog_learning.models.layers import Shape
 from fog_learning.models.photo_baseline import SCORED_PATCHES, PhotoBaselines
-from fog_learning.models.photo_baseline_outputs import SceneScorer
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.graph import BlockModel, ExpressionWriter, batched_value_info
+from fog_learning.sums.baseline.photos.outputs import SceneScorer
 
 
 def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Inputs) -> BlockModel:

@@ -10,7 +10,7 @@ from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
 from fog_learning.data.errors import DataError
-from fog_learning.models.baseline_outputs import Array, window_features, without_spikes
+from fog_learning.sums.baseline.outputs import Array, window_features, without_spikes
 
 
 def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str, Array]:

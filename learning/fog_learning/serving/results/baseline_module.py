@@ -8,9 +8,9 @@ from torch import Tensor, nn
 
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines
-from fog_learning.models.baseline_outputs import scores_of, window_features, without_spikes
 from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR, PhotoBaselines
-from fog_learning.models.photo_baseline_outputs import SceneScorer, patches_of
+from fog_learning.sums.baseline.outputs import scores_of, window_features, without_spikes
+from fog_learning.sums.baseline.photos.outputs import SceneScorer, patches_of
 
 
 class BaselineModule(nn.Module):

@@ -8,10 +8,10 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_learning.models.baseline import Baseline, Gaussian
-from fog_learning.models.baseline_outputs import arrays_of, features_of_moments
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.machine import MAX_STEADY_SHARE
+from fog_learning.sums.baseline.outputs import arrays_of, features_of_moments
 
 MAX_LOW_SHARE: Final = 0.2
 """Most quantities of a resting machine are within this share of the way from its low state to its high one."""

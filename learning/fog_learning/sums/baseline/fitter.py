@@ -14,16 +14,16 @@ from fog_common.wire.data.baselines import HISTORY_INPUT
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.models.baseline import Baseline, Gaussian, TaughtState, all_states
-from fog_learning.models.baseline_outputs import MAX_OFFSET, arrays_of, scores_of, window_features
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
+from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, scores_of, window_features
 from fog_learning.sums.baseline.period import sample_of
 from fog_learning.sums.baseline.sampling import MachineSample
 from fog_learning.sums.baseline.taught import IsSafe, covering, kept_states, taught_states
-from fog_learning.sums.teaching.lasting import Visits
-from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
-from fog_learning.sums.teaching.stored_inputs import unpack_inputs
+from fog_learning.sums.baseline.teaching.lasting import Visits
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, Lesson, PeriodRecording
+from fog_learning.sums.baseline.teaching.stored_inputs import unpack_inputs
 
 CACHED_INPUTS: Final = 8192
 NEAR_SCORE, FAR_SCORE = 2.0, 4.0

@@ -17,7 +17,6 @@ from msgspec.structs import astuple, replace
 from fog_common.wire.data.baselines import MAX_LONG_ROWS
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.models.baseline import Amount, Baseline, Coverage, FleetBaselines, Gaussian, MachineBaseline
-from fog_learning.models.baseline_outputs import arrays_of
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import Array, symmetric_matrix, upper_triangle
 from fog_learning.sums.baseline.gaussians import (
@@ -29,6 +28,7 @@ from fog_learning.sums.baseline.gaussians import (
     weighted_quantile,
 )
 from fog_learning.sums.baseline.machine import FLOOR, LONG_FLOOR, MachineFit, blocks_of
+from fog_learning.sums.baseline.outputs import arrays_of
 from fog_learning.sums.baseline.sampling import Points
 
 BIN_COUNT: Final = 384

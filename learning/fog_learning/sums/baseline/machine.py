@@ -13,7 +13,6 @@ import numpy as np
 
 from fog_common.wire.data.windows import Windowing
 from fog_learning.models.baseline import MAX_STATES, Baseline, Coverage, Gaussian
-from fog_learning.models.baseline_outputs import scores_of
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.gaussians import (
     BLOCKS,
@@ -34,6 +33,7 @@ from fog_learning.sums.baseline.outliers import (
     stretches_of,
     windows_of,
 )
+from fog_learning.sums.baseline.outputs import scores_of
 from fog_learning.sums.baseline.regimes import regimes_of
 from fog_learning.sums.baseline.sampling import MachineSample, Points
 

@@ -12,9 +12,9 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.models.baseline_outputs import MAX_GAP_SHARE, features_of_moments, window_features, without_spikes
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.cycles import Cycle, find_cycle
+from fog_learning.sums.baseline.outputs import MAX_GAP_SHARE, features_of_moments, window_features, without_spikes
 
 MAX_IMPORTANCE: Final = 1000.0
 BATCH_VALUES: Final = 1 << 19

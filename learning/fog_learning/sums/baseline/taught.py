@@ -25,10 +25,10 @@ from fog_learning.models.baseline import (
     TaughtState,
     all_states,
 )
-from fog_learning.models.baseline_outputs import arrays_of, features_of_moments, scores_of
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.cycle_change import CycleChange
 from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, reaches_of
+from fog_learning.sums.baseline.outputs import arrays_of, features_of_moments, scores_of
 
 MAX_MODES: Final = 2
 MIN_MODE_SHARE: Final = 0.25

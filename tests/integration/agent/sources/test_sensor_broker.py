@@ -11,10 +11,10 @@ import pytest
 
 from fog_agent.shared.source_config import SensorTopics, SiteBroker, SourceConfig
 from fog_agent.sources import sensor as sensor_module
-from fog_agent.sources import sensor_inbox
 from fog_agent.sources.opening import open_source
-from fog_agent.sources.sensor import Sensor
-from fog_agent.sources.sensor_messages import MESSAGE_OVERHEAD_BYTES
+from fog_agent.sources.sensor import inbox as sensor_inbox
+from fog_agent.sources.sensor.messages import MESSAGE_OVERHEAD_BYTES
+from fog_agent.sources.sensor.source import Sensor
 from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.wire.data.windows import Windowing
 from fog_learning.serving.inference.arrays import tensor_array

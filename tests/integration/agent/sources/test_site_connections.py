@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from fog_agent.sources.site_connections import SiteSubscription
+from fog_agent.sources.sensor.connections import SiteSubscription
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received
 from support.sensors import publishing
 

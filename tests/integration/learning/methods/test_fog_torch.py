@@ -14,7 +14,7 @@ from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask, star_tasks
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
+from fog_learning.protocols.consensus.graphs import metropolis_weights, ring_graph
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpCosts, model_costs

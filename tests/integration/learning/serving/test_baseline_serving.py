@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.sensor.state import SensorState
 from fog_agent.worker.events.feed import Feed
 from fog_agent.worker.http.request import parse_request
 from fog_common.errors import ConfigError

@@ -8,8 +8,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.sources.sensor_examples import MAX_SERIES
-from fog_agent.sources.sensor_messages import Message
+from fog_agent.sources.sensor.examples import MAX_SERIES
+from fog_agent.sources.sensor.messages import Message
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import ServedColumn, TensorSpec

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fog_agent.shared.source_config import SensorTopics, SourceConfig
-from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.sensor.state import SensorState
 from fog_agent.worker.events.messages import Topics
 from fog_agent.worker.events.status import LOST, status_payload
 from fog_common.wire.data.windows import Windowing

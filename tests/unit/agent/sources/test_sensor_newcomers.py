@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from fog_agent.sources import sensor_inbox
-from fog_agent.sources.sensor_examples import MAX_SERIES
-from fog_agent.sources.sensor_inbox import SHUT_OUT_S, Inbox, Outage
-from fog_agent.sources.sensor_messages import Message
-from fog_agent.sources.sensor_roster import MAX_NEWCOMERS, MIN_LEFT_OUT_S
-from fog_agent.sources.sensor_state import FLOOD_SHOWN_S, MAX_WAIT_S
+from fog_agent.sources.sensor import inbox as sensor_inbox
+from fog_agent.sources.sensor.examples import MAX_SERIES
+from fog_agent.sources.sensor.inbox import SHUT_OUT_S, Inbox, Outage
+from fog_agent.sources.sensor.messages import Message
+from fog_agent.sources.sensor.roster import MAX_NEWCOMERS, MIN_LEFT_OUT_S
+from fog_agent.sources.sensor.state import FLOOD_SHOWN_S, MAX_WAIT_S
 from fog_common.wire.data.windows import Windowing
 from support.sensors import START, FakeSensor, signature_of
 

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources.sensor_messages import MAX_TOPICS
+from fog_agent.sources.sensor.messages import MAX_TOPICS
 from fog_agent.worker.events.messages import Topics, event_payload
 from fog_agent.worker.events.status import LOST, status_payload
 from fog_learning.data.series.column_matching import ColumnMatcher

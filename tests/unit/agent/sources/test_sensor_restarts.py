@@ -8,8 +8,8 @@ from weakref import WeakKeyDictionary
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.sources import sensor_store
-from fog_agent.sources.sensor_store import BLOCK_BYTES, BYTES_PER_S, CLOCK_WAIT_S, SensorStore
+from fog_agent.sources.sensor import store as sensor_store
+from fog_agent.sources.sensor.store import BLOCK_BYTES, BYTES_PER_S, CLOCK_WAIT_S, SensorStore
 from fog_agent.sources.source_file import SourceFile
 from fog_common.wire.data.windows import Windowing
 from support.boards import write_tree

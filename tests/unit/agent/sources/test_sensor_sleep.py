@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from fog_agent.sources.sensor_messages import Message
-from fog_agent.sources.sensor_state import MAX_WAIT_S
+from fog_agent.sources.sensor.messages import Message
+from fog_agent.sources.sensor.state import MAX_WAIT_S
 from fog_common.wire.data.windows import Windowing
 from support.sensors import START, FakeSensor, signature_of
 

@@ -7,9 +7,9 @@ from itertools import groupby
 import pytest
 
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources import sensor_standby
-from fog_agent.sources.sensor_messages import Message
-from fog_agent.sources.sensor_standby import StandbyMessages
+from fog_agent.sources.sensor import standby as sensor_standby
+from fog_agent.sources.sensor.messages import Message
+from fog_agent.sources.sensor.standby import StandbyMessages
 from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.windows import Windowing
 from support.sensors import FakeSensor, signature_of

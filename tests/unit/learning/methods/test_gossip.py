@@ -35,8 +35,8 @@ from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement, SyncResult
 from fog_learning.methods.gossip.observer import MAX_EVALUATION_LAG, Observer
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.protocols.tree.consensus_member import ConsensusShare
-from fog_learning.protocols.tree.graphs import components, edges_of, remove_edges, ring_graph
+from fog_learning.protocols.consensus.graphs import components, edges_of, remove_edges, ring_graph
+from fog_learning.protocols.consensus.member import ConsensusShare
 from fog_learning.validation.job_reader import resolve_method
 from fog_testkit.standins.shares_ops import OPS, SLOTS, examples, expected_fedavg_parameter, expected_shares
 from support.few import tiered_cases

@@ -14,7 +14,7 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
+from fog_learning.protocols.consensus.graphs import metropolis_weights, ring_graph
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_testkit.campaigns.oracles.compressed_gossip import CodedGossipOracle
 from fog_testkit.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle

@@ -16,7 +16,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.data import Dataset
 from fog_learning.job.sections import Evaluation, JobFile, Train
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
+from fog_learning.protocols.consensus.graphs import metropolis_weights, ring_graph
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.losses import Loss, accuracy_metrics
 from fog_learning.validation.job_reader import job_from, resolve_method

@@ -10,7 +10,7 @@ from fog_common.wire.data.baselines import MachinePlace
 from fog_learning.core.arrays import Arrays
 from fog_learning.data.tables.reader import delimited, parts
 from fog_learning.models.baseline import read_baselines
-from fog_learning.training.backends import baseline_machines
+from fog_learning.training.backends.baseline import recording as baseline_machines
 from support.machines import Trained, as_recording, cycling, hall, pump
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")

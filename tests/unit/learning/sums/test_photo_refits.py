@@ -9,11 +9,11 @@ from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.verdicts import GivenVerdict, LearningPeriod, Teaching
 from fog_learning.models.photo_baseline import MAX_TAUGHT_SCENES, Camera, PhotoBaselines, Tallies
-from fog_learning.sums.photos.fitter import PhotoFitter
-from fog_learning.sums.photos.period import MAX_PHOTOS, PhotoSampler, photos_in
-from fog_learning.sums.teaching.refit import MachineRefit
-from fog_learning.sums.teaching.samples import AlarmSample, KeptInput, Lesson, MachineData, PeriodRecording
-from fog_learning.sums.teaching.stored_inputs import pack_inputs, unpack_inputs
+from fog_learning.sums.baseline.photos.fitter import PhotoFitter
+from fog_learning.sums.baseline.photos.period import MAX_PHOTOS, PhotoSampler, photos_in
+from fog_learning.sums.baseline.teaching.refit import MachineRefit
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, Lesson, MachineData, PeriodRecording
+from fog_learning.sums.baseline.teaching.stored_inputs import pack_inputs, unpack_inputs
 from support.serving import SIGNATURE
 
 PHOTOS = replace(SIGNATURE, image=ImageInput((8, 8)))

@@ -9,7 +9,7 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Event, Handle, OpCompleted, Peer, SaveCheckpoint, Send, Started
 from fog_learning.job.sections import JobFile, Stragglers
-from fog_learning.protocols.tree.graphs import full_graph, ring_graph
+from fog_learning.protocols.consensus.graphs import full_graph, ring_graph
 from fog_learning.protocols.tree.messages import Call
 from fog_learning.protocols.tree.mode_choice import LinkCosts, apply_known_links, compare_modes
 from fog_learning.validation.job_reader import resolve_method

@@ -7,11 +7,12 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.methods.fog.plan import Plan
+from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
 from fog_learning.protocols.tree.head import AwaitedHeads, ClusterHead
-from fog_learning.protocols.tree.messages import Consensus, MemberUpdate
+from fog_learning.protocols.tree.messages import MemberUpdate
 from fog_learning.protocols.tree.mode_choice import ModeChooser
 from fog_learning.protocols.tree.round_call import CallState
 from fog_learning.protocols.tree.subtrees import SubtreeIndex

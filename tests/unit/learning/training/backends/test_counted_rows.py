@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_learning.training.backends.baseline import BaselineBackend
+from fog_learning.training.backends.baseline.readings import BaselineBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
