@@ -13,7 +13,7 @@ import numpy as np
 from fog_common.errors import ConfigError
 from fog_common.wire.text import printable
 from fog_learning.core.arrays import Array
-from fogctl.prediction.log_alarms import Replay, runs_of
+from foglearn.log_replay.alarms import Replay, runs_of
 
 MAX_SIGNALS: Final = 8
 MAX_POINTS: Final = 4000
