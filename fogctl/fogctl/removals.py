@@ -14,10 +14,10 @@ from fog_common.wire.api.models import ModelList, ModelRow, split_reference
 from fog_common.wire.api.requests import ListJobs, ListModels, ReadLoops, RemoveJob, RemoveModel
 from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES, Cycle
 from fog_common.wire.api.states import ENDED_STATES
+from fog_common.wire.text import format_duration
 from fogctl.batch import Batch
 from fogctl.selection import is_pattern, matching_names, parse_age_s
 from fogctl.session import Session
-from fogctl.show.output import format_duration
 from foglearn.job_polling import brief_status
 
 if TYPE_CHECKING:
@@ -90,7 +90,8 @@ def _matching_jobs(
 
 
 def _job_plan_text(status: JobStatus) -> str:
-    text = f"would be deleted; {status.state} {_age_text(status.now - (status.ended_at or status.submitted_at))} ago"
+    age_s = max(0, status.now - (status.ended_at or status.submitted_at))
+    text = f"would be deleted; {status.state} {format_duration(age_s)} ago"
     if status.version:
         return f"{text}; {status.version} stays in the registry"
     return f"{text}; its model would be lost" if model_digest(status) else text
@@ -113,7 +114,8 @@ def remove_versions(
             if reference in reasons_to_stay:
                 batch.leave(reference, reasons_to_stay[reference])
             elif reference in rows:
-                batch.plan(reference, f"would be deleted; made {_age_text(reply.now - rows[reference].created_at)} ago")
+                age_s = max(0, reply.now - rows[reference].created_at)
+                batch.plan(reference, f"would be deleted; made {format_duration(age_s)} ago")
             elif dry_run:
                 batch.fail(reference, ConfigError("no such version; give it as NAME:N, as `fogctl model list` does"))
             else:  # the coordinator can also delete a damaged version, which it does not list
@@ -173,7 +175,3 @@ def _active_cycles(client: Client) -> list[tuple[str, Cycle]]:
     """Return the cycles that the retraining loops have under way, each with the name of its model."""
     loops = client.ask(ReadLoops()).loops
     return [(loop.model, cycle) for loop in loops for cycle in loop.cycles if cycle.phase in ACTIVE_CYCLE_PHASES]
-
-
-def _age_text(seconds: float) -> str:
-    return f"{seconds // 86_400:.0f} days" if seconds >= 2 * 86_400 else format_duration(max(0.0, seconds))

@@ -6,7 +6,6 @@ Several patterns add up, and each option narrows the choice.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
@@ -15,12 +14,12 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.text import format_list
+from fogctl.durations import parse_duration_s
 
 if TYPE_CHECKING:
     from fog_learning.job.sections import NodeSelector
 
-_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-MAX_LEARNING_DAYS: Final = 90
+MAX_LEARNING_S: Final = 90 * 86_400
 
 
 def is_pattern(text: str) -> bool:
@@ -75,25 +74,11 @@ def parse_node_selector(on: Sequence[str]) -> NodeSelector:
     return document.to(dict[str, NodeSelector]).get("select", NodeSelector())
 
 
-def parse_duration_s(text: str) -> float | None:
-    """Parse a time with its unit, such as `90s` or `7d`. Return None if the text is something else."""
-    match = re.fullmatch(r"(\d{1,8}(?:\.\d+)?) ?(s|min|m|h|d)", text)
-    return float(match[1]) * _SECONDS_PER_UNIT[match[2]] if match else None
-
-
 def parse_age_s(text: str | None) -> float | None:
     """Parse the value of `--older-than`, which is None if the option is not given."""
-    if text is None:
-        return None
-    if (seconds := parse_duration_s(text)) is None:
-        raise ConfigError(f"--older-than: expected a time with its unit, such as 12h or 30d, got {text!r}")
-    return seconds
+    return None if text is None else parse_duration_s(text, "--older-than", min_s=0)
 
 
 def parse_learning_s(text: str | None, option: str) -> float | None:
     """Parse a learning period, which is None if the option is not given."""
-    if text is None:
-        return None
-    if not 1 <= (seconds := parse_duration_s(text) or 0.0) <= MAX_LEARNING_DAYS * 86_400:
-        raise ConfigError(f"{option}: expected a time from 1s to {MAX_LEARNING_DAYS}d, such as 10m or 7d, got {text!r}")
-    return seconds
+    return None if text is None else parse_duration_s(text, option, max_s=MAX_LEARNING_S)

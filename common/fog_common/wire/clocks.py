@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from fog_common.wire.text import duration_words
+
 MAX_CLOCK_SKEW_S: Final = 60.0
 """The largest skew at which two clocks count as agreeing. It allows for the time that a reading spends in transit."""
 DAY_S: Final = 86_400.0
@@ -36,12 +38,5 @@ def _days_in_month(year: int, month: int) -> int:
 
 
 def format_clock_skew(skew_s: float) -> str:
-    """Describe a skew in words, such as '400 days ahead of' or '10 min behind'."""
-    magnitude_s = abs(skew_s)
-    if magnitude_s >= 2 * DAY_S:
-        duration = f"{magnitude_s / DAY_S:.0f} days"
-    elif magnitude_s >= 7200:
-        duration = f"{magnitude_s / 3600:.0f} h"
-    else:
-        duration = f"{magnitude_s / 60:.0f} min"
-    return f"{duration} {'ahead of' if skew_s > 0 else 'behind'}"
+    """Describe a skew in words, such as '400 days ahead of' or '10 minutes behind'."""
+    return f"{duration_words(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'}"

@@ -63,6 +63,19 @@ def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 
     return [f"{format_list(names, max_names)}: {text}" for text, names in nodes_by_text.items()]
 
 
+def format_duration(seconds: float | None) -> str:
+    """Format a measured time, as in '0.2 s', '1 min 15 s' or '3 days', and None as '-'. An int gets no decimal."""
+    if seconds is None:
+        return "-"
+    if seconds < 60:
+        return f"{round(seconds, 1)} s"
+    if seconds >= 2 * 86_400:
+        return duration_words(seconds)
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
+
+
 def duration_words(seconds: float) -> str:
     """Say a length of time roughly, as in '24 seconds' or '1.5 days'."""
     units = ((86_400, "day"), (3600, "hour"), (60, "minute"))

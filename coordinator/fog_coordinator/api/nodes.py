@@ -17,6 +17,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.fleet import NodeDetails, NodeList, NodeSummary, WorkerInfo
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew
+from fog_common.wire.text import format_duration
 from fog_coordinator.api.serving_status import provider_info
 from fog_coordinator.core import Core
 from fog_coordinator.placement.disk_space import free_disk_bytes
@@ -158,12 +159,7 @@ def movable_tasks_on(core: Core, name: str) -> list[str]:
 
 def format_elapsed(now: float, since: float) -> str:
     """Return a suffix such as ' for 12 s', or an empty string if less than a second has passed."""
-    seconds = max(0.0, now - since)
-    if seconds < 1:
-        return ""
-    if seconds < 120:
-        return f" for {seconds:.0f} s"
-    return f" for {seconds / 60:.0f} min" if seconds < 7200 else f" for {seconds / 3600:.1f} h"
+    return f" for {format_duration(round(now - since))}" if now - since >= 1 else ""
 
 
 def _state_note(core: Core, now: float, node: Node) -> str:

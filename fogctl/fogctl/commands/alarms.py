@@ -21,7 +21,8 @@ from fog_common.wire.api.requests import (
 )
 from fog_common.wire.data.evidence import Evidence
 from fog_common.wire.text import format_list
-from fogctl.selection import parse_duration_s, parse_learning_s
+from fogctl.durations import parse_duration_s
+from fogctl.selection import parse_learning_s
 from fogctl.session import Session, command
 from fogctl.show.alarm_records import alarm_details, alarm_lines, effect_lines, machine_lines, silence_lines
 from foglearn.alarms import Alarms, with_effects, with_signatures
@@ -156,9 +157,7 @@ def silence(
     """Send no messages about a machine or a site for a time. Its alarms are still recorded, and its events go on."""
     if end == bool(duration):
         raise ConfigError("give either --for TIME, such as 2h, or --end")
-    duration_s = parse_duration_s(duration) or 0.0
-    if not end and not 1 <= duration_s <= MAX_SILENCE_S:
-        raise ConfigError(f"--for: expected a time from 1s to {MAX_SILENCE_S // 86_400}d, such as 2h, got {duration!r}")
+    duration_s = 0.0 if end else parse_duration_s(duration, max_s=MAX_SILENCE_S)
     with session.client() as client:
         reply = client.ask(SilenceAlarms(duration_s, machine, site, note))
     session.out.result(reply, silence_lines(reply.silences, reply.now) or ["Nothing is silenced."])

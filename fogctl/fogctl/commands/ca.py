@@ -17,8 +17,8 @@ import typer
 
 from fog_common.errors import ConfigError, Refused, Unreachable
 from fog_common.wire.api.requests import ReadCaStatus
+from fog_common.wire.text import format_duration
 from fogctl.session import Session, command
-from fogctl.show.output import format_duration
 
 if TYPE_CHECKING:
     from fog_common.wire.api.authority import CaMember, CaStatus

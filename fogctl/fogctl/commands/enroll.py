@@ -7,7 +7,6 @@ kind (thing, edge, fog or cloud), and its site is its local network.
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 from typing import TYPE_CHECKING, Annotated, Final
@@ -20,15 +19,15 @@ from fog_common.ids import validate_id
 from fog_common.wire.api.enrolment import EnrolmentTokenList
 from fog_common.wire.api.requests import MAX_TOKEN_LIFETIME_S, EnrolNodes
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew, format_utc
+from fog_common.wire.text import format_duration
 from fog_common.wire.types import Tier
+from fogctl.durations import parse_duration_s
 from fogctl.session import Session
-from fogctl.show.output import format_duration
 
 if TYPE_CHECKING:
     from fog_common.identity.enrolment_token import EnrolmentToken
     from foglearn.client import Client
 
-SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 POLL_INTERVAL_S: Final = 0.1
 """The pause before asking again whether the broker has created the one-time users."""
 
@@ -87,7 +86,7 @@ def enroll(
         secrets.token_hex(8),  # an idempotency key: a repeated request gets the same secrets
         tier=config.convert(tier, Tier, key="--tier") if tier else None,
         site=validate_id(site, "--site") if site else "",
-        expires_s=_parse_expiry_s(expires),
+        expires_s=parse_duration_s(expires, "--expires", max_s=MAX_TOKEN_LIFETIME_S),
         replace=replace,
     )
     with session.client() as client:
@@ -202,17 +201,3 @@ def _operator_name(client: Client) -> str:
 
     assert client.settings.identity is not None
     return Keyring.read(client.settings.identity).local_holder.name
-
-
-def _parse_expiry_s(text: str) -> float:
-    match = re.fullmatch(r"(\d{1,7})([smhd])", text)
-    seconds = 0
-    if match is not None:
-        amount, unit = match.groups()
-        seconds = int(amount) * SECONDS_PER_UNIT[unit]
-    if not 0 < seconds <= MAX_TOKEN_LIFETIME_S:
-        raise ConfigError(
-            f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, "
-            f"1h or 7d, got {text!r}"
-        )
-    return seconds

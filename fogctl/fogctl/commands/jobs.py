@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus, JobSummary
 from fog_common.wire.api.requests import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob
 from fog_common.wire.api.states import ENDED_STATES, QUEUED
+from fog_common.wire.text import format_duration
 from fogctl.batch import DryRunOption
 from fogctl.commands.key import KeyOption
 from fogctl.completion import job_names
@@ -27,14 +28,7 @@ from fogctl.jobfile import NameOption, SetOption, read_job_spec
 from fogctl.removals import model_digest, remove_jobs, removed_job_text
 from fogctl.selection import is_one_name
 from fogctl.session import Session, command
-from fogctl.show.output import (
-    error_bar_rows,
-    format_duration,
-    format_named_metrics,
-    rounds_text,
-    write_line,
-    write_note,
-)
+from fogctl.show.output import error_bar_rows, format_named_metrics, rounds_text, write_line, write_note
 from fogctl.show.servers import example_request_lines, server_lines
 from fogctl.show.source_states import event_lines
 from foglearn.job_polling import brief_status, require_finished, training_status, wait_until_ended, wait_until_serving

@@ -24,13 +24,13 @@ from fog_common.wire.api.access_control import RIGHTS, Right
 from fog_common.wire.api.fleet import NodeDetails
 from fog_common.wire.api.requests import DrainNode, ListNodes, ReadNode, RemoveNode, RevokeNode, SetNode
 from fog_common.wire.control.link_report import LinkKind
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_duration, printable
 from fogctl import node_batches
 from fogctl.batch import Action, Batch, DryRunOption
 from fogctl.completion import node_names
 from fogctl.selection import is_one_name
 from fogctl.session import Session, command
-from fogctl.show.output import format_bytes, format_duration, node_state_text
+from fogctl.show.output import format_bytes, node_state_text
 
 if TYPE_CHECKING:
     from foglearn.client import Client

@@ -9,13 +9,13 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.wire.api.plans import DryRun, PlannedReplicas, PlannedTask
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_duration, format_list
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sums import is_from_sums
 from fogctl.jobfile import NameOption, SetOption, add_working_directory_to_path, read_job_spec
 from fogctl.session import Session
 from fogctl.show.chain import chain_lines
-from fogctl.show.output import format_bytes, format_duration, format_step_time, format_table
+from fogctl.show.output import format_bytes, format_step_time, format_table
 from fogctl.show.row_movement import planned_movement_lines
 
 MAX_NODES_NAMED: Final = 6

@@ -17,7 +17,8 @@ from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
 from fog_common.wire.data.recordings import ENDS_EARLY, MAX_DURATION_S, class_name_problem
 from fog_common.wire.text import format_list
-from fogctl.selection import parse_duration_s, parse_node_selector
+from fogctl.durations import parse_duration_s
+from fogctl.selection import parse_node_selector
 from fogctl.session import Session
 from fogctl.show import recordings as show
 from foglearn.long_work import long_work
@@ -76,7 +77,7 @@ def record(
         name=validate_id(name, "--as: the name"),
         source=validate_id(source, "the source"),
         class_name=class_name or "",
-        duration_s=_parse_duration_s(duration),
+        duration_s=parse_duration_s(duration, max_s=MAX_DURATION_S),
         **_selection(on),
     )
     with session.client() as client:
@@ -233,15 +234,6 @@ def _selection(selectors: Sequence[str] | None) -> dict[str, Any]:
         "sites": tuple(select.site),
         "labels": select.labels or {},
     }
-
-
-def _parse_duration_s(text: str) -> float:
-    seconds = parse_duration_s(text) or 0.0
-    if not 1 <= seconds <= MAX_DURATION_S:
-        raise ConfigError(
-            f"--for: expected a time from 1s to {MAX_DURATION_S // 86_400}d, such as 90s, 10m or 24h, got {text!r}"
-        )
-    return seconds
 
 
 def _new_token() -> str:

@@ -23,7 +23,7 @@ from fog_common.errors import ConfigError
 from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
-from fog_common.wire.text import path_argument
+from fog_common.wire.text import format_duration, path_argument
 from fog_learning.job.sections import MAX_NODES
 from fog_learning.training.process.terminal import breakpoints_allowed
 from fogctl.commands.demo import broker_traffic_lines, summary_json
@@ -34,7 +34,6 @@ from fogctl.session import Session
 from fogctl.show.output import (
     Output,
     format_bytes,
-    format_duration,
     format_metric,
     format_metric_value,
     format_table,

@@ -16,10 +16,11 @@ import typer
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.text import format_duration
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowModelOption, SetOption, parse_overrides
 from fogctl.session import Session
-from fogctl.show.output import format_bytes, format_duration, format_metric_value, format_table, metric_label
+from fogctl.show.output import format_bytes, format_metric_value, format_table, metric_label
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import interrupt_on_signals
 

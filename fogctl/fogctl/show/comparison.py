@@ -12,9 +12,9 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import Energy, JobStatus, MetricInfo, RoundInfo
+from fog_common.wire.text import format_duration
 from fogctl.show.output import (
     format_bytes,
-    format_duration,
     format_literal,
     format_metric,
     format_metric_value,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.wire.api.datasets import DatasetList, FleetDataset
-from fog_common.wire.text import format_list, printable
-from fogctl.show.output import format_duration, format_table
+from fog_common.wire.text import format_duration, format_list, printable
+from fogctl.show.output import format_table
 from foglearn.datasets import HOW_TO_ADD_DATA, by_reason
 
 KIND_TEXTS: Final = {"boxes": "photos, boxes", "series": "time series", "unknown": "-"}

@@ -16,8 +16,9 @@ from typing import Final
 
 from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.wire.api.jobs import JobStatus, MetricInfo, RoundInfo
+from fog_common.wire.text import format_duration
 from fog_learning.core.evaluation.class_counts import RESERVED
-from fogctl.show.output import error_bar_rows, format_bytes, format_duration, format_metric, format_table, metric_label
+from fogctl.show.output import error_bar_rows, format_bytes, format_metric, format_table, metric_label
 from fogctl.show.usage import joules_text, mark_if_inexact
 
 SAFE_METRIC_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")

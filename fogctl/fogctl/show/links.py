@@ -10,8 +10,8 @@ from typing import Final
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes, TransferInfo
 from fog_common.wire.control.link_report import LinkReport, TransferState
-from fog_common.wire.text import printable
-from fogctl.show.output import format_bytes, format_duration
+from fog_common.wire.text import format_duration, printable
+from fogctl.show.output import format_bytes
 
 MAX_TRANSFERS_SHOWN: Final = 4
 

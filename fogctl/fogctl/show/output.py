@@ -24,7 +24,7 @@ from fog_common.privacy.error_bar import ERROR_BAR, ERROR_BAR_EXPLANATION, error
 from fog_common.wire.api.jobs import JobSummary, MetricInfo
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_duration, printable
 from fogctl.show.layout import Cells, fit_table, split_table, wrap_line
 
 if TYPE_CHECKING:
@@ -134,17 +134,6 @@ def format_bytes(byte_count: float | None) -> str:
             break
         value /= 1024
     return f"{value:.0f} B" if unit == "B" else f"{value:.1f} {unit}"
-
-
-def format_duration(seconds: float | None) -> str:
-    """Format 75 as '1 min 15 s', and None as '-'."""
-    if seconds is None:
-        return "-"
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
 
 
 def format_timestamp(timestamp: float) -> str:

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Final, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogctl.show.output import format_bytes, format_duration, safe_rich_text, write_note, write_passing_line
+from fog_common.wire.text import format_duration
+from fogctl.show.output import format_bytes, safe_rich_text, write_note, write_passing_line
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -73,13 +74,13 @@ class WorkProgress(Struct, frozen=True):
 
     def timing_text(self, now: float) -> str:
         """Return a text such as '12 s so far, about 36 s left'."""
-        elapsed = _format_rounded_duration(now - self.started_at)
+        elapsed = format_duration(round(now - self.started_at))
         remaining_s = self.remaining_s(now)
         if self.fraction >= 1:
             return f"took {elapsed}"
         if remaining_s is None:
             return f"{elapsed} so far"
-        return f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
+        return f"{elapsed} so far, about {format_duration(max(1, round(remaining_s)))} left"
 
     def line(self, now: float) -> str:
         return f"{self.title}: {self.count}, {self.timing_text(now)}" + (f" ({self.detail})" if self.detail else "")
@@ -195,7 +196,7 @@ class TimeLeftLine:
             return
         line = work.line(now)
         if progress.unit == "seconds":  # the time left is known
-            line = f"{work.title}: about {_format_rounded_duration(max(1.0, progress.total - progress.done))} left"
+            line = f"{work.title}: about {format_duration(max(1, round(progress.total - progress.done)))} left"
         if is_terminal:
             self._next_draw_at = now + TICK_S
             write_passing_line(line)
@@ -223,7 +224,3 @@ def _render_bar(work: WorkProgress, now: float, width: int) -> RenderableType:
     )
     heading = f"{work.title}: {work.count}" + (f"; {work.detail}" if work.detail else "")
     return Group(safe_rich_text(shorten(heading, max(width, BAR_COLUMNS), placeholder=" …")), row)
-
-
-def _format_rounded_duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 60 else format_duration(seconds)

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fogctl.show.output import align_columns, format_duration, format_number, format_step_time
+from fog_common.wire.text import format_duration
+from fogctl.show.output import align_columns, format_number, format_step_time
 
 if TYPE_CHECKING:
     from fog_sim.radio.report import RadioReport

@@ -7,8 +7,8 @@ from typing import Final
 
 from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset
-from fog_common.wire.text import format_list, group_nodes_by_text, printable
-from fogctl.show.output import format_bytes, format_duration, format_table
+from fog_common.wire.text import format_duration, format_list, group_nodes_by_text, printable
+from fogctl.show.output import format_bytes, format_table
 
 MIN_PHOTOS: Final = 100
 _COLUMNS: Final = ("DATA SET", "NODE", "NUMBER", "SOURCE", "CLASS", "STATE", "COUNT", "SIZE", "LEFT")

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import FINISHED
+from fog_common.wire.text import format_duration
 from fogctl.show.heat_map import heat_map_lines
-from fogctl.show.output import align_columns, format_bytes, format_duration
+from fogctl.show.output import align_columns, format_bytes
 from fogctl.show.report import report_lines
 from fogctl.show.usage import joules_text
 from fogctl.show.watch import model_quality_rows, summary_lines

@@ -9,7 +9,7 @@ from typing import Final
 
 from fog_common.wire.api.jobs import JobStatus, RoundInfo, WaitInfo
 from fog_common.wire.api.states import RUNNING
-from fogctl.show.output import format_duration
+from fog_common.wire.text import format_duration
 
 RECENT_ROUNDS: Final = 8
 MIN_SHOWN_LEFT_S: Final = 3.0

@@ -17,7 +17,7 @@ from fog_common.wire.api.jobs import BudgetUse, JobStatus, RoundInfo, TaskInfo, 
 from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
-from fog_common.wire.text import mask_paths_and_numbers
+from fog_common.wire.text import format_duration, mask_paths_and_numbers
 from fog_learning.job.sums import is_from_sums
 from fogctl.show.baselines import baseline_lines
 from fogctl.show.chain import chain_lines
@@ -30,7 +30,6 @@ from fogctl.show.output import (
     align_columns,
     error_bar_rows,
     format_bytes,
-    format_duration,
     format_metric,
     format_step_time,
     format_table,

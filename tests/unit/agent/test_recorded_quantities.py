@@ -119,7 +119,7 @@ def test_a_battery_with_a_current_is_the_machine(tmp_path):
 def test_training_warns_of_an_outage_and_of_a_recording_with_nothing_but_a_counter(tmp_path):
     recorded = Recorded(tmp_path, lambda n: {"total": n, "raw": f"0A{n:014X}"}, elapsed_s=900, outage_s=600)
     chosen = recorded.choose()
-    assert "600 s of 900 s" in str(chosen.warnings) and "as counters or totals: total" in str(chosen.warnings)
+    assert "10 min 0 s of 15 min 0 s" in str(chosen.warnings) and "as counters or totals: total" in str(chosen.warnings)
     assert "packs several values" in str(chosen.reasons)
 
 

@@ -118,7 +118,7 @@ def test_an_outage_of_the_source_is_shown_and_leaves_a_gap(node):
     node = RecordingNode(node.folder)
     node.run(chain([None] * 30, waves(START + 70)))
     assert (node.states("day")[0].state, node.states("day")[0].count) == ("complete", 240)
-    assert node.states("day")[0].reason == "the source gave nothing usable for 40 s of 100 s: it is silent"
+    assert node.states("day")[0].reason == "the source gave nothing usable for 40 s of 1 min 40 s: it is silent"
     assert not node.datasets.blind
 
 
@@ -126,7 +126,7 @@ def test_a_recording_that_was_mostly_an_outage_is_announced_until_it_is_deleted(
     node.record("day", islice(waves(), 20))
     node.record("dark", (photo._replace(problem="it is all black") for photo in photos()), source="belt")
     assert node.events[-1].blind == ("dark", "day")
-    assert node.states("dark")[0].reason.endswith("100 s of 100 s: it is all black")
+    assert node.states("dark")[0].reason.endswith("1 min 40 s of 1 min 40 s: it is all black")
     node.order("delete", "day")
     assert node.events[-1].blind == ("dark",)
 

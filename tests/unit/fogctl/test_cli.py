@@ -11,10 +11,11 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from fog_common.wire.text import format_duration
 from fog_learning.models import MODELS
 from fogctl import app as fogctl
 from fogctl.session import Session, command
-from fogctl.show.output import Output, format_bytes, format_duration
+from fogctl.show.output import Output, format_bytes
 from support.cli import JOB, data_of, error_of, run
 
 # -- without a broker ----------------------------------------------------------------------

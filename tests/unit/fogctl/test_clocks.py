@@ -43,7 +43,7 @@ def pong(now: float, **fields: Any) -> Pong:
                 )
             ],
         ),
-        (-600.0, {}, [("warning", "10 min behind this machine")]),
+        (-600.0, {}, [("warning", "10 minutes behind this machine")]),
         (OFF, {"a": 0.0}, [("warning", "this machine's clock is 400 days behind those of the coordinator and 1 node")]),
         (
             0.0,
@@ -53,7 +53,7 @@ def pong(now: float, **fields: Any) -> Pong:
         (
             -OFF,
             {"a": OFF, "b": OFF + 7200},
-            [("failed", "400 days behind"), ("warning", "b: 2 h ahead of this machine")],
+            [("failed", "400 days behind"), ("warning", "b: 2 hours ahead of this machine")],
         ),
     ],
 )

@@ -7,7 +7,6 @@ from typing import Final
 
 from fog_agent.daemon.recording.quantities import quantity_kinds, resting_quantities
 from fog_agent.daemon.recording.store import Recording
-from fog_agent.sources.sensor.times import format_seconds
 from fog_common.wire.data.recordings import (
     ENDS_EARLY,
     MAX_REASON_CHARS,
@@ -16,7 +15,7 @@ from fog_common.wire.data.recordings import (
     RecordingStatus,
     SensorOutline,
 )
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_duration, printable
 from fog_common.wire.types import MAX_ITEMS
 
 MIN_OUTAGE_S: Final = 10.0
@@ -100,17 +99,13 @@ def _losses(recording: Recording, hides_count: bool) -> Iterator[str]:
         time = (
             "a part of the time"
             if hides_count
-            else f"{_duration(recording.outage_s)} of {_duration(recording.elapsed_s)}"
+            else f"{format_duration(round(recording.outage_s))} of {format_duration(round(recording.elapsed_s))}"
         )
         yield f"the source gave nothing usable for {time}{cause}"
     if recording.dropped and recording.drop_reason not in recording.reason + recording.outage_reason:
         count = "some" if hides_count else recording.dropped
         noun = "messages" if recording.kind == "sensor" else "photos"
         yield f"{count} of its {noun} were dropped in whole or in part: {recording.drop_reason}"
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 1000 else format_seconds(seconds)
 
 
 def _best_quantities(names: Sequence[str], kinds: Mapping[str, str]) -> tuple[str, ...]:
