@@ -76,12 +76,10 @@ from fog_coordinator.state.problem_texts import add_node_names
 from fog_coordinator.state.retraining import LoopTable
 from fog_coordinator.state.timeouts import Rules
 from fog_coordinator.state.wall_clock import WallClock
-from fog_coordinator.telemetry.example_relay import ExampleRelay
 from fog_coordinator.telemetry.heartbeats import HeartbeatHandler
-from fog_coordinator.telemetry.log_relay import LogRelay
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed
 from fog_coordinator.telemetry.recording_relay import RecordingRelay
-from fog_coordinator.telemetry.stats_relay import StatsRelay
+from fog_coordinator.telemetry.relay import Relay
 from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
 from fog_learning.models.baseline import THRESHOLD_SCORE
 
@@ -226,10 +224,8 @@ class Core:
         self._unknown_nodes = UnknownNodes(rules.resend_s)
         self._announcement_queue = AnnouncementQueue()
         self.adoption = Adoption(fleet_state)
-        self.log_relay = LogRelay(nonce, fleet_state.effects)
+        self.relay = Relay(nonce, fleet_state.effects, self.audit)
         self.recording_relay = RecordingRelay(fleet_state.effects, credentials.keys)
-        self.example_relay = ExampleRelay(fleet_state.effects, self.audit)
-        self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)
         """Lets operators send inference requests to serving jobs."""
         self.enrolments = Enrolments(

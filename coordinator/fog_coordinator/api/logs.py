@@ -60,7 +60,7 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
         return replace(empty_log, absent=f"{node.node} {node.absence}")
     keys = core.credentials.keys if node.certificate_holder is not None else None
     reader = LogReader(COORDINATOR, keys.certificate) if keys is not None else None
-    chunk, waited_s = core.log_relay.fetch(now, user, request, node.profile.site, reader or UNSET)
+    chunk, waited_s = core.relay.fetch_log(now, user, node, request, reader or UNSET)
     if chunk is None:
         if waited_s >= NO_ANSWER_AFTER_S + (SEALING_S if reader is not None else 0.0):
             return replace(empty_log, absent=f"{node.node} does not answer")
@@ -100,7 +100,7 @@ def agent_log(
         if node.absence:
             return RelayedLog(absent=f"{node.node} {node.absence}", offline=True)
         reader = LogReader(user, request.certificate, request.one_time_key)
-        chunk, waited_s = core.log_relay.fetch(now, user, request, node.profile.site, reader)
+        chunk, waited_s = core.relay.fetch_log(now, user, node, request, reader)
         if chunk is None:
             is_overdue = waited_s >= NO_ANSWER_AFTER_S + SEALING_S
             return RelayedLog(absent=f"{node.node} does not answer" if is_overdue else "")

@@ -528,12 +528,8 @@ class Exchange:
                 core.on_delta(now, route.sender, message)
             case Goodbye() if route.kind == topics.CONTROL:
                 core.on_goodbye(now, message)
-            case LogChunk() if route.kind == topics.CONTROL:
-                core.log_relay.on_chunk(message)
-            case StatsAnswer() if route.kind == topics.CONTROL:
-                core.stats_relay.on_answer(now, message)
-            case ExampleAnswer() if route.kind == topics.CONTROL:
-                core.example_relay.on_answer(now, message)
+            case LogChunk() | StatsAnswer() | ExampleAnswer() if route.kind == topics.CONTROL:
+                core.relay.on_answer(now, message)
             case AlarmReport() if route.kind == topics.CONTROL:
                 core.alarms.on_report(now, message)
             case RecordingAnswer() if route.kind == topics.CONTROL:

@@ -346,14 +346,14 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             node = require_node(core, request.node)
             if obstacle := core.ca_change.query_obstacle(node, core.callers.signer_of(user, request_id)):
                 return RelayedStats(absent=f"it {obstacle}")
-            return core.stats_relay.fetch(now, user, node, request.ask)
+            return core.relay.fetch_stats(now, user, node, request.ask)
         case RelayExamples():
             if not core.disk_status.writable:  # the audit log could not record it
                 raise Refused(f"examples and events are not passed on: {core.disk_status.problem}")
             node = require_node(core, request.node)
             if obstacle := core.ca_change.query_obstacle(node, core.callers.signer_of(user, request_id)):
                 return RelayedExamples(absent=f"it {obstacle}")
-            return core.example_relay.fetch(now, user, node, request.order)
+            return core.relay.fetch_examples(now, user, node, request.order)
         case ReadRecordings() | ChangeRecording():
             return core.recording_relay.fetch(now, user, core.operators.role(user) == "admin", core.node_table, request)
         case FetchResult():

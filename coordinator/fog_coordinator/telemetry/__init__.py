@@ -1,4 +1,4 @@
-"""Processes what nodes report (heartbeats, energy and faults), and relays their logs and data statistics.
+"""Processes what nodes report (heartbeats, energy and faults), and relays operators' questions to them.
 
 Read `heartbeats.py` first.
 """

@@ -1,7 +1,7 @@
 """Relays operators' orders about recordings to the nodes, and their answers back. It stores nothing durably.
 
-The coordinator never blocks, so the client polls. Its first request chooses the nodes and sends them the order, and a
-repetition with the same token collects the answers. The nodes keep their recordings themselves.
+A client's first request chooses the nodes and sends them the order, and a repetition with the same token collects the
+answers. The nodes keep their recordings themselves.
 """
 
 from __future__ import annotations
@@ -17,19 +17,16 @@ from fog_common.errors import ConfigError
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
-from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.data.recordings import RecordedDataset, RecordingAnswer, RecordingOrder, RecordingQuery
 from fog_common.wire.text import format_list
 from fog_coordinator.placement.eligible import is_available
-from fog_coordinator.security.rate_limit import RateLimit
-from fog_coordinator.state.effects import EffectQueue, SendToNode
+from fog_coordinator.state.effects import EffectQueue
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.telemetry.questions import NodeQuestions, Question, absence
 from fog_learning.job.node_profile import NodeProfile
 
 MAX_OPEN_ORDERS: Final = 64
 """Beyond this number, the least recently polled order is dropped."""
-QUERIES_PER_S: Final = 4.0
-"""The rate of queries to one node, after a burst of twice as many."""
 RESEND_AFTER_S: Final = 2.0
 ANSWER_TIMEOUT_S: Final = 15.0
 """After this long without an answer from a node, the operator is told that it is absent."""
@@ -44,12 +41,8 @@ class OpenOrder(Struct):
     choices: list[list[str]]
     """One node of each list is to carry it out. They are asked in turn."""
     skipped: tuple[str, ...]
-    deadlines: dict[str, float] = {}
-    resend_at: dict[str, float] = {}
-    """For each node that is asked, when the order is sent next."""
-    answers: dict[str, RecordingAnswer] = {}
-    challenges: dict[str, bytes] = {}
-    """What each node with a certificate wants signed with the order."""
+    questions: dict[str, Question[RecordingQuery, RecordingAnswer]] = {}
+    """By node, for those that have been asked."""
 
 
 class RecordingRelay:
@@ -57,9 +50,8 @@ class RecordingRelay:
 
     def __init__(self, effects: EffectQueue, keys: IdentityKeys | None = None) -> None:
         self._keys = keys
-        self._effects = effects
         self._open_orders: dict[tuple[str, RecordingOrder], OpenOrder] = {}
-        self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
+        self._questions = NodeQuestions[RecordingQuery, RecordingAnswer](effects, RESEND_AFTER_S)
 
     def fetch(
         self, now: float, user: str, is_admin: bool, fleet: Iterable[Node], request: ChangeRecording | ReadRecordings
@@ -97,12 +89,12 @@ class RecordingRelay:
     def on_answer(self, answer: RecordingAnswer) -> None:
         """Store the answer of a node that was asked. The caller has verified the sender."""
         for (_, order), open_order in self._open_orders.items():
-            if order.token == answer.token and answer.node in open_order.resend_at:
+            if order.token == answer.token and (question := open_order.questions.get(answer.node)):
                 if not answer.challenge or self._keys is None:
-                    open_order.answers.setdefault(answer.node, answer)
-                elif answer.challenge != open_order.challenges.get(answer.node):
-                    open_order.challenges[answer.node] = answer.challenge
-                    open_order.resend_at[answer.node] = 0.0
+                    question.answer = question.answer or answer
+                elif answer.challenge != question.query.challenge:  # a node with a certificate wants it signed
+                    question.query = signed_query(open_order.query, answer.node, answer.challenge, self._keys)
+                    question.resend_at = 0.0
 
     def _poll_in_turn(self, now: float, order: OpenOrder, nodes: Sequence[Node]) -> dict[str, NodeRecordings | None]:
         """Return the result of the first node that has not failed, or else those of all."""
@@ -115,26 +107,15 @@ class RecordingRelay:
 
     def _poll(self, now: float, open_order: OpenOrder, node: Node) -> NodeRecordings | None:
         """Return the node's answer or why none will come, or None if it is too early to say."""
-        is_late = now >= open_order.deadlines.setdefault(node.node, now + ANSWER_TIMEOUT_S)
-        open_order.resend_at.setdefault(node.node, now)
-        if (answer := open_order.answers.get(node.node)) is not None:
-            # The node's announcement follows in a moment. Whoever sees a data set here can then name it at once.
-            is_announced = all(_is_announced(dataset, node) for dataset in answer.datasets)
-            if not (is_announced or is_late):
-                return None
+        query = open_order.query
+        question = open_order.questions.setdefault(node.node, Question(query, query.order.token, now))
+        self._questions.pursue(now, query.user, node, question, ANSWER_TIMEOUT_S)
+        if (answer := question.answer) is None:
+            reason = absence(node, question.is_late)
+            return NodeRecordings(node=node.node, absent=reason) if reason else None
+        # The node's announcement follows in a moment. Whoever sees a data set here can then name it at once.
+        if question.is_late or all(_is_announced(dataset, node) for dataset in answer.datasets):
             return NodeRecordings(node=node.node, datasets=answer.datasets, refusal=answer.refusal)
-        if node.state == OFFLINE:
-            return NodeRecordings(node=node.node, absent=f"offline ({node.reason})" if node.reason else "offline")
-        if node.needs_upgrade:
-            return NodeRecordings(node=node.node, absent=node.upgrade_advice)
-        if is_late:
-            return NodeRecordings(node=node.node, absent="no answer; the agent is cut off")
-        if now >= open_order.resend_at[node.node] and self._rate_limit.try_acquire(now, node.node):
-            open_order.resend_at[node.node] = now + RESEND_AFTER_S
-            query = open_order.query
-            if self._keys is not None and (challenge := open_order.challenges.get(node.node)):
-                query = signed_query(query, node.node, challenge, self._keys)
-            self._effects.emit(SendToNode(node.node, node.profile.site, query))
         return None
 
 

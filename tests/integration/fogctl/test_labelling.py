@@ -23,7 +23,7 @@ from fog_common.wire.data.media import SoundInput
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.serving.sources import SourceState
 from fog_coordinator.security.operators import Operators
-from fog_coordinator.telemetry.example_relay import MAX_OPEN_ORDERS
+from fog_coordinator.telemetry.questions import MAX_OPEN_QUESTIONS
 from foglearn import labelling
 from foglearn.client import Signer
 from support.identities import keyring
@@ -220,21 +220,21 @@ def test_labels_whose_answer_comes_after_the_next_order_are_audited(world):
     assert "has not answered" in label(world, first, "bent")[first]
     world.intercept = lambda message: message
     assert label(world, second, "bent") == {}
-    world.coordinator.core.example_relay.on_answer(world.kernel.now, late[0])
+    world.coordinator.core.relay.on_answer(world.kernel.now, late[0])
     assert world.audited() == [("examples.label", "m on node-1", "done", 2)]
 
 
 def test_one_operators_many_orders_push_out_none_of_another(world):
     core, now = world.coordinator.core, world.kernel.now
-    relay, node = core.example_relay, core.node_table.get("node-1")
+    relay, node = core.relay, core.node_table.get("node-1")
     order = ExampleOrder("ticket", "channel", "s", "m", "open")
-    relay.fetch(now, "anna", node, order)
-    for number in range(2 * MAX_OPEN_ORDERS):
-        relay.fetch(now, "bert", node, replace(order, ticket=f"t{number}", channel=f"c{number}"))
+    relay.fetch_examples(now, "anna", node, order)
+    for number in range(2 * MAX_OPEN_QUESTIONS):
+        relay.fetch_examples(now, "bert", node, replace(order, ticket=f"t{number}", channel=f"c{number}"))
     answer = ExampleAnswer("node-1", "ticket", b"key")
     relay.on_answer(now, answer)
-    assert relay.fetch(now, "anna", node, order).answer == answer
-    assert len(relay._orders) == MAX_OPEN_ORDERS
+    assert relay.fetch_examples(now, "anna", node, order).answer == answer
+    assert len(relay.examples.open) == MAX_OPEN_QUESTIONS
 
 
 def test_a_label_is_refused_with_its_reason_and_corrected_only_on_purpose(world):

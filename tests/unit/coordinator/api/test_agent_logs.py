@@ -57,7 +57,7 @@ def test_only_admins_read_an_agents_log_and_all_of_it_is_audited():
     for _ in range(3):
         _, (query,) = ask(world, "ada")
         assert (query.job, query.reader) == ("", LogReader("ada", b"", b"key"))
-        world.core.log_relay.on_chunk(LogChunk("pi-1", query.request_id, sealed_text=b"sealed"))
+        world.core.relay.on_answer(world.now, LogChunk("pi-1", query.request_id, sealed_text=b"sealed"))
         assert ask(world, "ada")[0].body.chunk.sealed_text == b"sealed"
     assert audited(world) == [
         ("operator", "pi-1", "node.logs needs the role admin; operator 'operator' has submit", 1),
@@ -68,7 +68,7 @@ def test_only_admins_read_an_agents_log_and_all_of_it_is_audited():
 
 def test_a_nodes_refusal_is_printable_and_audited():
     world = running_world()
-    world.core.log_relay.on_chunk(LogChunk("pi-1", ask(world)[1][0].request_id, refusal="no\x1b[2J"))
+    world.core.relay.on_answer(world.now, LogChunk("pi-1", ask(world)[1][0].request_id, refusal="no\x1b[2J"))
     assert ask(world)[0].error == "pi-1 does not show its log: no�[2J"
     assert audited(world) == [("operator", "pi-1", "pi-1 does not show its log: no�[2J", 1)]
 
@@ -118,5 +118,5 @@ def test_a_workers_log_counts_only_if_it_is_sealed_for_the_coordinator(is_sealed
     chunk = LogChunk("pi-1", query.request_id, b"a line\n")
     if is_sealed:
         chunk = replace(chunk, text=b"", sealed_text=seal_log_text(node_keys, query.reader, "digits", chunk))
-    world.core.log_relay.on_chunk(chunk)
+    world.core.relay.on_answer(world.now, chunk)
     assert worker_log(*arguments).lines == ("a line",) * is_sealed

@@ -11,7 +11,7 @@ from fog_common.wire.control.logs import LogChunk, LogCursor, LogQuery
 from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import SendReply, SendToNode
-from fog_coordinator.telemetry.log_relay import ABANDONED_AFTER_S, MAX_OPEN_QUERIES, QUERIES_PER_S
+from fog_coordinator.telemetry.questions import MAX_OPEN_QUESTIONS
 from support.running_jobs import running_world
 from support.stand_ins import CoordinatorWorld
 
@@ -37,7 +37,7 @@ def test_only_the_queried_nodes_first_chunk_counts_and_is_made_printable():
         LogChunk("pi-1", query.request_id, b"\x1b[2Ja\rb\n\xff" + "\u202e\x9b\n".encode(), LogCursor(7, 9)),
         LogChunk("pi-1", query.request_id, b"again"),
     ):
-        world.core.log_relay.on_chunk(chunk)
+        world.core.relay.on_answer(world.now, chunk)
     log = ask(world)[0].body
     assert (log.lines, log.end) == (("�[2Ja b", "���"), LogCursor(7, 9))
 
@@ -51,8 +51,8 @@ def test_only_the_owner_and_admins_read_a_workers_log():
 
 def test_a_flood_of_log_requests_is_rate_limited_and_bounded():
     world = running_world()
-    assert sum(len(ask(world, lines=lines)[1]) for lines in range(1, 300)) == 2 * QUERIES_PER_S
-    assert len(world.core.log_relay._open_queries) == MAX_OPEN_QUERIES
+    assert sum(len(ask(world, lines=lines)[1]) for lines in range(1, 300)) == 8
+    assert len(world.core.relay.logs.open) == MAX_OPEN_QUESTIONS
 
 
 def test_a_silent_node_is_asked_again_and_named():
@@ -69,8 +69,8 @@ def test_a_silent_node_is_asked_again_and_named():
 
 def test_a_log_chunk_that_nobody_fetched_is_not_shown_later():
     world = running_world()
-    world.core.log_relay.on_chunk(LogChunk("pi-1", ask(world)[1][0].request_id, b"old"))
-    world.run(ABANDONED_AFTER_S + 1)
+    world.core.relay.on_answer(world.now, LogChunk("pi-1", ask(world)[1][0].request_id, b"old"))
+    world.run(world.core.relay.logs.keep_s + 1)
     assert ask(world)[0].body.end is None
 
 

@@ -6,7 +6,7 @@ from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import SendReply, SendToNode
-from fog_coordinator.telemetry.stats_relay import ANSWER_TIMEOUT_S
+from fog_coordinator.telemetry.relay import SILENCE_TIMEOUT_S
 from support.running_jobs import running_world
 from support.stand_ins import CoordinatorWorld
 
@@ -38,7 +38,7 @@ def test_only_the_first_answer_of_the_asked_node_counts():
         right,
         StatsAnswer("pi-1", "t1", b"x"),
     ):
-        world.core.stats_relay.on_answer(world.now, answer)
+        world.core.relay.on_answer(world.now, answer)
     assert ask(world)[0].body.answer == right
 
 
@@ -54,7 +54,7 @@ def test_a_node_at_work_is_waited_for_and_a_silent_one_is_not():
     for _ in range(3):
         reply, queries = ask(world)
         assert not reply.body.absent and len(queries) == 1
-        world.core.stats_relay.on_answer(world.now, StatsAnswer("pi-1", "t1"))
-        world.run(0.6 * ANSWER_TIMEOUT_S)
-    world.run(0.6 * ANSWER_TIMEOUT_S)
+        world.core.relay.on_answer(world.now, StatsAnswer("pi-1", "t1"))
+        world.run(0.6 * SILENCE_TIMEOUT_S)
+    world.run(0.6 * SILENCE_TIMEOUT_S)
     assert ask(world)[0].body.absent.startswith("no answer")
