@@ -50,10 +50,11 @@ MEMBERS = [
 ]
 
 
-def start(folder: Path, port: int) -> Broker:
-    return start_process(
-        [str(find_mosquitto()), "-c", str(folder / "mosquitto.conf")], port, folder / "log", "mosquitto", tls=True
-    )
+def start(folder: Path) -> Broker:
+    """Start mosquitto, and wait for all its listeners. It opens them one after another."""
+    conf = folder / "mosquitto.conf"
+    last_port = int(re.findall(r"^listener (\d+)", conf.read_text(), re.MULTILINE)[-1])
+    return start_process([str(find_mosquitto()), "-c", str(conf)], last_port, folder / "log", "mosquitto", tls=True)
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +62,7 @@ def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder of a broker that runs as `broker init` says."""
     folder, port = _open_folder(tmp_path_factory.mktemp("lan")), free_port()
     write_fleet_folder(folder, f"127.0.0.1:{port}", "main", MEMBERS, password_port=free_port())
-    with start(folder, port):
+    with start(folder):
         yield folder
 
 
@@ -293,7 +294,7 @@ def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
         **earlier,
         "nodes": {"pi-1": {"tier": "edge", "site": "home"}, "pi-9": {"tier": "edge", "site": "home"}},
     }
-    with start(folder, port):
+    with start(folder):
         for file in ("agent-pi-1.yaml", "agent-pi-9.yaml"):
             with Someone(folder, file) as someone:
                 assert isinstance(someone.connect(), Connected)
@@ -470,14 +471,14 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
         True,
         True,
     )
-    with start(folder, tls):
+    with start(folder):
         assert admitted(old) == admitted(folder) == everybody
     closed = write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2], plaintext="close")
     ports = closed["ports"]
     assert closed["unsealed"] == ["agent-cloud-1.yaml"] and load_config(folder / "agent-cloud-1.yaml").broker.insecure
     assert ports == written["ports"] | {"plain": 0}
     assert file.read_text().startswith("# a comment\n") and not coordinator_config(file).broker.insecure
-    with start(folder, tls):
+    with start(folder):
         assert admitted(folder) == ["coordinator", "operator", "cloud-1", "cam-1"]
         assert admitted(old, port=ports["passwords"], tls_ca=str(folder / "ca.crt")) == ["cam-1"]
 
@@ -494,7 +495,7 @@ def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
     conf = (there / "mosquitto.conf").read_text().replace(SITE_FOLDER, str(there))
     assert "ca.key" not in os.listdir(there)
     with (
-        start(folder, cloud),
+        start(folder),
         Broker.start("mosquitto", site, conf, listener=False, tls=True),
         Someone(folder, "coordinator.yaml") as coordinator,
         Someone(folder, "agent-pi-1.yaml", host="127.0.0.3", port=site) as node,
