@@ -6,7 +6,6 @@ Each agent announces what its data sets hold, so the coordinator can answer for 
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, cast, get_args
@@ -22,8 +21,8 @@ from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import group_nodes_by_text, printable
 from foglearn.client import Client
+from foglearn.job_polling import ask_recorders
 
-POLL_S: Final = 0.2
 HOW_TO_ADD_DATA: Final = "name a folder under `datasets:` in an agent's configuration, or run `fogctl data record`"
 
 
@@ -60,12 +59,9 @@ def missing_dataset_message(name: str, nodes: Sequence[NodeSummary]) -> str:
 
 def _recorded_datasets(client: Client) -> dict[str, dict[str, RecordedDataset]]:
     """Ask the nodes for their recordings, and return them by data set and node."""
-    request = ReadRecordings(secrets.token_hex(12))
     recorded: dict[str, dict[str, RecordedDataset]] = {}
     with suppress(Refused):  # the list is of use without them
-        while (report := client.ask(request)).pending:
-            time.sleep(POLL_S)
-        for node in report.nodes:
+        for node in ask_recorders(client, ReadRecordings(secrets.token_hex(12))).nodes:
             for dataset in node.datasets:
                 recorded.setdefault(dataset.name, {})[node.node] = dataset
     return recorded

@@ -17,12 +17,14 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.requests import ApiRequest, ListJobs, ReadJob, ReplyBody
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FINISHED, PREPARING, QUEUED
 from fog_common.wire.text import group_nodes_by_text
 
 POLL_S: Final = 0.5
+RELAY_POLL_S: Final = 0.1
 COORDINATOR_TIMEOUT_S: Final = 60.0
 """Seconds for which the coordinator may be silent while a job is followed. It can restart while the job runs."""
 STRAGGLER_TIMEOUT_S: Final = 15.0
@@ -191,6 +193,24 @@ def poll(client: RequestClient, request: ApiRequest[ReplyBody], is_done: Callabl
     while not is_done(body := ask_with_retry(client, request)):
         time.sleep(POLL_S)
     return body
+
+
+def ask_nodes(
+    client: RequestClient,
+    request: ApiRequest[ReplyBody],
+    is_done: Callable[[ReplyBody], object],
+    wait_s: float = math.inf,
+) -> ReplyBody:
+    """Repeat a request that the coordinator relays to nodes, until `is_done` accepts the reply or the time is up."""
+    deadline = time.monotonic() + wait_s
+    while not is_done(reply := client.ask(request)) and time.monotonic() < deadline:
+        time.sleep(RELAY_POLL_S)
+    return reply
+
+
+def ask_recorders(client: RequestClient, request: ApiRequest[RecordingReport]) -> RecordingReport:
+    """Wait until every node has answered, or the coordinator has given up on it."""
+    return ask_nodes(client, request, lambda report: not report.pending)
 
 
 def brief_status(client: RequestClient, job: str) -> JobStatus:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import time
 from typing import Final
 
 from fog_common.errors import FogError
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import ReadRecordings
 from fog_learning.data.known import BUILT_IN_NAMES
-from foglearn.job_polling import RequestClient
+from foglearn.job_polling import RequestClient, ask_nodes
 
-MAX_POLLS: Final = 20
-POLL_INTERVAL_S: Final = 0.1
+WAIT_S: Final = 2.0
 
 
 def source_option(client: RequestClient, job: JobStatus) -> str:
@@ -31,10 +29,7 @@ def source_option(client: RequestClient, job: JobStatus) -> str:
 
 def _recorded_source(client: RequestClient, name: str) -> str | None:
     request = ReadRecordings(secrets.token_hex(12), name)
-    for _ in range(MAX_POLLS):
-        report = client.ask(request)
-        source = next((dataset.source for node in report.nodes for dataset in node.datasets), None)
-        if source or not report.pending:
-            return source
-        time.sleep(POLL_INTERVAL_S)
-    return None
+    report = ask_nodes(
+        client, request, lambda each: not each.pending or any(node.datasets for node in each.nodes), WAIT_S
+    )
+    return next((dataset.source for node in report.nodes for dataset in node.datasets), None)

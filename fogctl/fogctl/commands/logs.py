@@ -21,11 +21,9 @@ from fogctl.commands.jobs import JobArgument
 from fogctl.session import Session
 from fogctl.show.output import Output, format_timestamp, write_line, write_wrapped
 from foglearn import job_polling
-from foglearn.job_polling import RequestClient, ask_with_retry
+from foglearn.job_polling import RequestClient, ask_nodes, ask_with_retry
 
 MAX_LINES: Final = 500
-FETCH_RETRY_S: Final = 0.1
-"""The pause before asking the coordinator again whether the node has sent its log."""
 
 
 def logs(
@@ -99,15 +97,13 @@ def follow_worker_log(client: RequestClient, request: ReadWorkerLog, out: Output
             return
         last_absence_reason = log.absent
         request = ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after)
-        time.sleep(FETCH_RETRY_S if log.lines else job_polling.POLL_S)
+        time.sleep(job_polling.RELAY_POLL_S if log.lines else job_polling.POLL_S)
 
 
 def _fetch_worker_log(client: RequestClient, request: ReadWorkerLog, timeout_s: float) -> WorkerLog:
-    deadline = time.monotonic() + timeout_s
-    while (log := client.ask(request)).end is None:
-        if log.absent or time.monotonic() >= deadline:
-            raise _log_unavailable_error(log)
-        time.sleep(FETCH_RETRY_S)
+    log = ask_nodes(client, request, lambda log: log.end is not None or log.absent, timeout_s)
+    if log.end is None:
+        raise _log_unavailable_error(log)
     return log
 
 

@@ -21,12 +21,12 @@ from fogctl.durations import parse_duration_s
 from fogctl.selection import parse_node_selector
 from fogctl.session import Session
 from fogctl.show import recordings as show
+from foglearn.job_polling import ask_recorders
 from foglearn.long_work import long_work
 
 if TYPE_CHECKING:
     from foglearn.client import Client
 
-POLL_S: Final = 0.2
 MAX_WAIT_POLL_S: Final = 30.0
 MAX_UNCHECKED_S: Final = 6 * 3600
 MEASURING_S: Final = 10
@@ -81,7 +81,7 @@ def record(
         **_selection(on),
     )
     with session.client() as client:
-        report = _ask(client, request)
+        report = ask_recorders(client, request)
         if on and report.skipped:
             session.out.note(f"not on {format_list(report.skipped)}: no source {source}")
         _raise_unless_all_did_it(report, "recording has started")
@@ -106,7 +106,7 @@ def list_recordings(
     """Show each recording's state, size and time left, and why it has ended."""
     request = ReadRecordings(_new_token(), validate_id(name, "the name") if name else "", **_selection(on))
     with session.client() as client:
-        report = _wait(session, client, request) if wait else _ask(client, request)
+        report = _wait(session, client, request) if wait else ask_recorders(client, request)
     if wait and name:
         _raise_if_empty(report)
     _print(session, report, with_next_step=bool(name))
@@ -116,7 +116,7 @@ def stop(session: Session, name: NameArgument, on: OnOption = None) -> None:
     """End a recording early. What it has recorded becomes part of the data set."""
     request = ChangeRecording(_new_token(), "stop", validate_id(name, "the name"), **_selection(on))
     with session.client() as client:
-        report = _ask(client, request)
+        report = ask_recorders(client, request)
     _raise_unless_all_did_it(report, "it has stopped")
     _print(session, report, with_next_step=True)
 
@@ -137,21 +137,14 @@ def delete(
     subject = f"recording {number} of {name}" if number else name
     with session.client() as client:
         if not yes:
-            found = _ask(client, ReadRecordings(_new_token(), name, **selection))
+            found = ask_recorders(client, ReadRecordings(_new_token(), name, **selection))
             nodes = format_list([node.node for node in found.nodes])
             if session.out.json or not sys.stdin.isatty():
                 raise Refused(f"this deletes {subject} from {nodes} for good; add --yes")
             typer.confirm(f"Delete {subject} from {nodes} for good?", abort=True, err=True)
-        report = _ask(client, request)
+        report = ask_recorders(client, request)
     _raise_unless_all_did_it(report, "it is deleted")
     session.out.result(report, [f"deleted {subject} from {format_list([node.node for node in report.nodes])}"])
-
-
-def _ask(client: Client, request: ChangeRecording | ReadRecordings) -> RecordingReport:
-    """Repeat the request until every node has answered, or the coordinator has given up on it."""
-    while (report := client.ask(request)).pending:
-        time.sleep(POLL_S)
-    return report
 
 
 def _report_after_measuring(session: Session, client: Client, name: str, report: RecordingReport) -> RecordingReport:
@@ -161,7 +154,7 @@ def _report_after_measuring(session: Session, client: Client, name: str, report:
     nodes = tuple(node.node for node in report.nodes)
     for _ in range(2 * MEASURING_S):
         time.sleep(1)
-        report = replace(_ask(client, ReadRecordings(_new_token(), name, nodes)), skipped=report.skipped)
+        report = replace(ask_recorders(client, ReadRecordings(_new_token(), name, nodes)), skipped=report.skipped)
         latest = [one for node in report.nodes for each in node.datasets for one in each.recordings[-1:]]
         if all(one.duration_s - one.left_s >= MEASURING_S for one in latest):
             break
@@ -175,7 +168,7 @@ def _wait(session: Session, client: Client, request: ReadRecordings) -> Recordin
     started_at = client.now()
     with long_work("recording", "seconds") as report_progress:
         while True:
-            report = _ask(client, replace(request, token=_new_token()))
+            report = ask_recorders(client, replace(request, token=_new_token()))
             now = client.now()
             for node in report.nodes:
                 if node.absent:
