@@ -23,13 +23,13 @@ from fog_agent.shared.captured_rows import Feedback
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.labelling.examples import shown_event, shown_example
-from fog_agent.worker.monitor.sampling import TokenBucket
 from fog_agent.worker.request_errors import HttpError
 from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.errors import FogError, Refused, WireError
 from fog_common.identity.envelopes import seal_envelope
 from fog_common.identity.example_channel import decrypt, encrypt, wrap_for_one_time_key
 from fog_common.identity.keyring import Keyring
+from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.data.evidence import Evidence
 from fog_common.wire.data.examples import (
     MAX_ANSWER_BYTES,
@@ -133,9 +133,7 @@ class LabellingService:
             log.error("examples cannot be shown error=%s\n%s", type(error).__name__, trace)
             return self._refusal(query, f"internal error ({type(error).__name__}); the worker's log has the details")
         if query.order.action not in ("open", "label") and isinstance(answer.content, bytes):
-            if self._link_budget.available(now) < len(answer.content):
-                return None
-            self._link_budget.take(now, len(answer.content))
+            return answer if self._link_budget.try_take(now, len(answer.content)) else None
         return answer
 
     def _refusal(self, query: ExampleQuery, reason: str) -> ExampleAnswer:
