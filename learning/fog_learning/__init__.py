@@ -1,7 +1,7 @@
 """foglearn's learning methods, models and data sets, and `load`, which opens the model that a training job produced.
 
-A job trains either a torch model or a Learner, which is a user's own class with the training code. Importing this
-package does not import torch. Read `core/method.py` first.
+A job trains either a torch model or a Learner. Importing this package does not import torch. Read `core/method.py`
+first.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Runs one training job in a single thread by direct calls, without worker processes or a network.
 
 A job consists of tasks, such as a server and its trainers. Each is described by a `Peer` and implemented by a state
-machine, which takes an event and returns commands. One command is to run an op, a named tensor computation that the
-backend performs. Machines hold tensors only as refs, which are either handles (names of a task's values) or blobs
-(immutable bytes named by their digest). The job ends with its root, the task that closes the rounds.
+machine, which takes an event and returns commands. One command is to run an op. The job ends with its root.
 
 All events and ops go through a single FIFO queue. Messages are passed as objects. Only a tensor that is sent is copied,
 once, because its sender may change it later. The job's clock stands still until all tasks are waiting, and then jumps
@@ -67,7 +65,7 @@ class DirectTasks:
 
     Args:
         job: The job.
-        backend: A backend that has all slots, the numbered parts of the training data.
+        backend: A backend that has all slots.
         peers: All tasks of the job.
         root: The id of the root task.
         row_permissions: Which nodes may share training rows with each other.

@@ -1,8 +1,8 @@
 """Makes the simulator report the exact consensus error, which is how far nodes' models are from their common mean.
 
-Nodes that average with their neighbours normally estimate it with two ops (named tensor computations). `sketch` reduces
-a node's model to a small random projection, and `spread` computes the error from all nodes' sketches. Here the sketches
-are sent as usual, but the error is computed from the full values that they summarise.
+Nodes that average with their neighbours normally estimate it with two ops. `sketch` reduces a node's model to a small
+random projection, and `spread` computes the error from all nodes' sketches. Here the sketches are sent as usual, but
+the error is computed from the full values that they summarise.
 """
 
 from __future__ import annotations

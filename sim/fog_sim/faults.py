@@ -1,7 +1,6 @@
 """Schedules of faults to inject into a running job, either in the simulator or on real processes (`make chaos`).
 
-Each node runs an agent daemon, which starts a worker process for each job and talks to the coordinator through an MQTT
-broker. A site is a group of nodes on one local network. A schedule is drawn at random, or read from a file like this:
+A schedule is drawn at random, or read from a file like this:
 
     faults:
       - {at: 4.0, kind: kill_worker, node: node-2}

@@ -141,8 +141,7 @@ class NetworkInterface:
 class Port(NetworkInterface):
     """A node's uplink interface, which all its connections share.
 
-    If `local` is given, the node has a second interface that leads to the MQTT broker of its site (its local
-    network).
+    If `local` is given, the node has a second interface that leads to the MQTT broker of its site.
     """
 
     def __init__(self, link: LinkModel | Terminal, local: LinkModel | None = None, site: str = "") -> None:

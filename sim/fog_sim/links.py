@@ -3,10 +3,9 @@
 They make up the file that a user passes to `fogctl sim --links`, and their docstrings are its reference. The built-in
 values are defaults, which a user can replace with measured ones.
 
-Nodes talk through an MQTT broker. A site is a group of nodes on one local network, `d2d` (device to device) is the link
-within it, and a tier is a class of node, from a small `thing` to the `cloud`. An op is one tensor computation, such as
-a round's local training. SINR is the signal to interference and noise ratio. The suffixes are units: `_bytes_s` bytes
-per second, `_m_s` metres per second, `_j` joules and `_w` watts.
+Nodes talk through an MQTT broker. `d2d` (device to device) is the link within a site. SINR is the signal to
+interference and noise ratio. The suffixes are units: `_bytes_s` bytes per second, `_m_s` metres per second, `_j` joules
+and `_w` watts.
 """
 
 from __future__ import annotations

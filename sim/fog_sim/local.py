@@ -1,12 +1,10 @@
 """Runs a federated training job in one process, as fast as it can be computed (docs/how-to/simulate.md).
 
-A simulated fleet (the coordinator and its nodes) takes the job up to its start, so the placement of its tasks (the
-server, the trainers and so on), the checks of its data and the input scaling are the same as in the simulator. From
-there `DirectTasks` calls the tasks' event handlers directly, without a network or modelled time.
+A simulated fleet takes the job up to its start, so the placement of its tasks (the server, the trainers and so on), the
+checks of its data and the input scaling are the same as in the simulator. From there `DirectTasks` calls the tasks'
+event handlers directly, without a network or modelled time.
 
-The backend holds the model and the data, and runs the ops, which are named tensor computations. A slot is one node's
-numbered part of the training data, and a job's roster lists the node of each slot. The root is the task that closes
-rounds and produces the result. Tasks hold tensors as refs, one kind of which is a blob, bytes named by their digest.
+The backend holds the model and the data, and runs the ops.
 """
 
 from __future__ import annotations

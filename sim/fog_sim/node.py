@@ -1,9 +1,8 @@
 """A node of the simulator, which runs the real logic of the agent and of its workers in virtual time.
 
-The agent is the node's daemon, and starts one worker process for each job. Its logic is `AgentCore`, which does no I/O
-but returns effects, requests such as "publish this" or "start a worker". Processes, the disk and the duration of ops
-(named tensor computations) are modelled, but the ops really compute their values. `world.kernel` is the simulator's
-clock and event queue.
+Its logic is `AgentCore`, which does no I/O but returns effects, requests such as "publish this" or "start a worker".
+Processes, the disk and the duration of ops are modelled, but the ops really compute their values. `world.kernel` is the
+simulator's clock and event queue.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Recomputes the model of an asynchronous federated job in one process, from the order of updates in its history.
 
-In such a job, each node trains at its own pace on its slot, its numbered part of the data. The server buffers the
-changes that arrive and applies each full buffer as one round, which gives a new model version. Only a star, where all
-nodes report to one server, can be replayed. See docs/methods/async.md.
+In such a job, each node trains at its own pace on its slot. The server buffers the changes that arrive and applies each
+full buffer as one round, which gives a new model version. Only a star, where all nodes report to one server, can be
+replayed. See docs/methods/async.md.
 
-The backend runs the same ops (named tensor computations) as in the job. In their inputs and outputs, "own" is the state
-that a node keeps between trainings, and `numbers` are an op's scalar parameters.
+The backend runs the same ops as in the job. In their inputs and outputs, "own" is the state that a node keeps between
+trainings, and `numbers` are an op's scalar parameters.
 """
 
 from __future__ import annotations

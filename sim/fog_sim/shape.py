@@ -1,8 +1,8 @@
 """Derives the nodes of a simulated fleet from a file (`fogctl sim --topology FILE`) or from a job's `topology`.
 
-Each node has a site (its local network) and a tier, its class of hardware: `thing`, `edge`, `fog` or `cloud`, from the
-smallest up. A job's `topology` is its aggregation tree, whose leaves hold the data and whose inner nodes each combine
-the updates of a cluster of children. A topology file looks like this:
+Each node has a site and a tier, its class of hardware: `thing`, `edge`, `fog` or `cloud`, from the smallest up. A job's
+`topology` is its aggregation tree, whose leaves hold the data and whose inner nodes each combine the updates of a
+cluster of children. A topology file looks like this:
 
     groups:                                     # names: thing-001 …, edge-01 …, fog-1 …
       - {tier: thing, sites: 50, per_site: 9}   # site-1 … site-50

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from fog_learning.privacy.guard import PrivacyGuard
 
 WORKER_START_S: Final = 0.5
-"""Virtual seconds from the start of a process to its preflight (the check of data and code) at normal node speed."""
+"""Virtual seconds from the start of a process to its preflight at normal node speed."""
 MAX_SLOTS_WITH_EVENT_LOG: Final = 64
 """In jobs with more slots than this, hosts keep no debugging log of recent events, because it takes much memory."""
 OUTSIDE_CELL_REASON: Final = (
@@ -107,7 +107,7 @@ class SharedBackend:
         self.problems = hosting.preflight(job, backend)
         self.costs = costs if self.problems else costs.with_measured_blocks(job, backend.blocks)
         self._view = 0
-        """The view (the version of the placement) whose slots the backend currently has."""
+        """The view whose slots the backend currently has."""
 
     def update_slots(self, desired: DesiredJob) -> None:
         """Take over the slots and inputs of a newer view, once for all workers."""

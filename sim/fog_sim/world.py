@@ -1,9 +1,8 @@
-"""The top level of the simulator, which runs a whole fleet (a coordinator and its nodes) in virtual time.
+"""The top level of the simulator, which runs a whole fleet in virtual time.
 
 The coordinator, each node's agent and each job's workers run their real logic, their `core`. Machines and links are
-modelled. A node has a tier, its class of hardware (`thing`, `edge`, `fog` or `cloud`), and a site, its local network,
-within which the `d2d` (device to device) link is used. A backend holds a job's model and data, and runs its ops, the
-named tensor computations.
+modelled. A node has a tier, its class of hardware (`thing`, `edge`, `fog` or `cloud`), and a site, within which the
+`d2d` (device to device) link is used. A backend holds a job's model and data, and runs its ops.
 """
 
 from __future__ import annotations
@@ -448,8 +447,7 @@ class Simulation:
     def _round_progress(self, job: str) -> tuple[int, int] | None:
         """Return the number of closed rounds and the total, or None if the coordinator does not know the job.
 
-        This reads the state of the root (the task that closes rounds, such as the server) directly, because the
-        coordinator learns of a closed round only later.
+        This reads the state of the root directly, because the coordinator learns of a closed round only later.
         """
         entry = self.coordinator.core.job_table.get(job) if self.coordinator.core is not None else None
         if entry is None:

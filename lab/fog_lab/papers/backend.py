@@ -1,4 +1,4 @@
-"""Opens the backend that runs the ops (named tensor computations, such as `train`) of a paper's experiment.
+"""Opens the backend that runs the ops of a paper's experiment.
 
 A data set is read once for all runs, because some take longer to unpack than to train on. The training data is divided
 into `roster_size` numbered parts, called slots, one for each node.

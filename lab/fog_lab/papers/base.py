@@ -2,7 +2,6 @@
 
 An experiment takes ExperimentSettings and returns an ExperimentOutcome, which holds our results beside the paper's,
 further tables, plots and verdicts. A verdict is a sentence that says whether a claim holds, and gives the evidence.
-The strings in `field(name=...)` are the names of those fields in encoded form.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     env: Mapping[str, str] = field(default_factory=lambda: os.environ)
     run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = None
     """Runs a job on real processes of this machine and returns its final status. None means that nothing runs live. Its
-    arguments are the job, the number of agents, and the number of sites (local networks) with their own MQTT broker.
+    arguments are the job, the number of agents, and the number of sites with their own MQTT broker.
     """
     runner: Runner = field(default_factory=Runner)
     """Executes the runs that an experiment passes to `run_all`."""

@@ -1,11 +1,10 @@
 """Simulates one training job in virtual time, for experiments that must have exactly a paper's topology.
 
-The caller places each task (one participant of the job, such as its server or a trainer) on a node of its own. The
-workers (the processes that run tasks), the protocol and the ops (tensor computations, such as `train`) are the real
-ones, while links and nodes are modelled. No node fails, so there is no coordinator, and no daemon supervises a worker.
+The caller places each task on a node of its own. The workers, the protocol and the ops are the real ones, while links
+and nodes are modelled. No node fails, so there is no coordinator, and no daemon supervises a worker.
 
-Each node has up to two network interfaces: a "near" one for device-to-device (`d2d`) messages inside its site (its
-local network), and a "far" one for all other messages.
+Each node has up to two network interfaces: a "near" one for device-to-device (`d2d`) messages inside its site, and a
+"far" one for all other messages.
 """
 
 from __future__ import annotations
@@ -46,9 +45,8 @@ CLOUD_NODE = NodeModel(flops=50e9, disk_bytes_s=200e6)
 class FixedTask(Struct, frozen=True):
     """A task of a FixedFleet. It runs alone on a node of the same name.
 
-    `role` is what it does in the training method, such as "server" or "trainer". `slot` numbers the task's part of the
-    training data, and is -1 for a task without data. `parent` names the task above it in the star or tree. `tier` is
-    the kind of its node: thing, edge, fog or cloud.
+    `role` is what it does in the training method, such as "server" or "trainer". `slot` is -1 for a task without data.
+    `parent` names the task above it in the star or tree. `tier` is the kind of its node: thing, edge, fog or cloud.
     """
 
     name: str
@@ -90,7 +88,7 @@ class FixedFleetResult(Struct, frozen=True):
     history: tuple[RoundRecord, ...]
     """One record per round, whose `numbers` holds the metrics of that round."""
     virtual_s: float
-    """Modelled seconds from the start of the job until its root, the task that closes rounds, has finished."""
+    """Modelled seconds from the start of the job until its root has finished."""
     far: dict[str, InterfaceTraffic]
     """Node -> bytes through its interface to other sites."""
     near: dict[str, InterfaceTraffic]
@@ -116,8 +114,7 @@ class FixedFleet:
     """A fleet (set of nodes) that runs one job in simulation, with one node for each given task.
 
     `run` first assigns the tasks and waits until every worker is ready or has refused the job. It then starts the job,
-    and advances virtual time until the root (the task that closes rounds) has finished. Nodes never fail, and a failed
-    op ends the run.
+    and advances virtual time until the root has finished. Nodes never fail, and a failed op ends the run.
 
     Args:
         spec: The content of the job file.

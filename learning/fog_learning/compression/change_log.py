@@ -4,8 +4,7 @@ When models are sent compressed, the receivers hold only an approximation of the
 the reference model. A digest identifies each version, and a compressed ("coded") change leads from one version to the
 next. A delivery is what a receiver is sent to reach a version: some changes, or the full model.
 
-This module handles only refs, which are references to tensors. The arithmetic is left to ops, the tensor computations
-that a `RunOp` requests by name.
+This module handles only refs. The arithmetic is left to ops.
 """
 
 from __future__ import annotations
@@ -52,8 +51,7 @@ class HeldModel(Struct, frozen=True, array_like=True):
 def first_reference_op(tag: Tag, layers: str = "") -> RunOp:
     """Return the op that makes the first model. Every node draws it from the job's seed, so it need not be sent.
 
-    `tag` comes back with the op's result. `layers` names the model's top-level layers that are exchanged, separated by
-    commas. It is empty for all.
+    `layers` names the model's top-level layers that are exchanged, separated by commas. It is empty for all.
     """
     return RunOp("first_reference", {}, tag, {"layers": layers})
 

@@ -1,15 +1,13 @@
 """How models and updates travel between a federated server and its clients, either plain or compressed.
 
 A channel is the part of a protocol that decides this. These classes are what the channels of all protocols share, and
-each protocol adds its own messages, as `protocols/star/server_channel.py` does. They do no I/O, and hold only refs
-(references to tensors). They return ops, named tensor computations for the runtime to run, each with a tag that comes
-back when it completes. The plain channels have no state.
+each protocol adds its own messages, as `protocols/star/server_channel.py` does. They do no I/O, and hold only refs. The
+plain channels have no state.
 
-A client is a number that the protocol chooses, usually its slot (the number of its part of the training data). A "call"
-is the message that asks a client to train for a round. A "reference model" is the approximation of the server's weights
-that the clients hold, and a "delivery" brings a client to its newest version. A "receipt" tells a client which of its
-updates were counted, so that it can add the others back to its error-feedback residual. A "scheme" is a codec with its
-parameter; "up" is from client to server, and "down" the other way.
+A client is a number that the protocol chooses, usually its slot. A "reference model" is the approximation of the
+server's weights that the clients hold, and a "delivery" brings a client to its newest version. A "receipt" tells a
+client which of its updates were counted, so that it can add the others back to its error-feedback residual. A "scheme"
+is a codec with its parameter; "up" is from client to server, and "down" the other way.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ class PlainServerChannel:
     __slots__ = ()
 
     rebuilds_models: ClassVar[bool] = False
-    """Whether a checkpoint's replica (its copy on another node) leaves out the models, so `rebuild` has to make them.
+    """Whether a checkpoint's replica leaves out the models, so `rebuild` has to make them.
 
     The protocol must then issue its ops before a SaveCheckpoint, and repeat them after a restart. An op issued after it
     would cause the models to be copied into the replica.

@@ -1,7 +1,7 @@
 """The ops and traffic estimates that a learning method declares in its descriptor (`Method`) to support compression.
 
-An op is a tensor computation that is requested by name. It takes tensors and scalar params, and gives tensors and
-scalar metrics. `ops.py` implements those below, in which a question mark marks an optional value.
+An op takes tensors and scalar params, and gives tensors and scalar metrics. `ops.py` implements those below, in which a
+question mark marks an optional value.
 
 - `first_reference` makes the initial model. It takes first? (initial weights that the caller supplies) and the param
   layers. It gives reference and the metrics digest and bytes.
@@ -69,7 +69,7 @@ def is_first_model_seeded(job: JobFile) -> bool:
 def codec_seed(job_seed: int, slot: int, round_number: int) -> int:
     """Return a seed for a codec that differs for each sender and round.
 
-    A client passes its slot (the number of its part of the data), and the server passes -1.
+    A client passes its slot, and the server passes -1.
     """
     # The two primes spread the inputs apart. Below 2**53, the seed stays exact as a float.
     return ((job_seed * 1_000_003 + round_number) * 10_007 + slot + 1) % (1 << 53)
@@ -83,7 +83,7 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
 
     Args:
         updates: The number of updates in the round.
-        layers: The blocks (top-level layers) of the model that are sent. If it is empty, all of them are.
+        layers: The blocks of the model that are sent. If it is empty, all of them are.
     """
     if job.compression is None:
         return None

@@ -5,7 +5,6 @@ e the residual. The new residual is whatever the codec has left out.
 
 The root, the server that aggregates the updates, says in receipts which of them it has counted. This module only keeps
 the books. It holds refs (references to tensors), and leaves the arithmetic to an op, a computation requested by name.
-The strings in `field(name=...)` are the names under which checkpoints store the fields.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The receiver's side of compressed models.
 
 A server sends its model as compressed changes of a reference model, the approximation that all receivers share. Each
-message carries a delivery: some changes, or the full model. This module holds only refs (references to tensors), and
-leaves the arithmetic to ops, the computations that a `RunOp` requests by name. The strings in `field(name=...)` are the
-names under which checkpoints store the fields.
+message carries a delivery: some changes, or the full model. This module holds only refs, and leaves the arithmetic to
+ops.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Models go to the clients as compressed changes. Updates come back compressed with error feedback, and the root (the
 server that aggregates them) says in receipts which it has counted, that is, included in the model. Their senders add
-the others back to their residuals. A `Ref` refers to tensors that travel with the message.
+the others back to their residuals.
 
 The structs are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
 """
@@ -76,5 +76,5 @@ class RoundReceipt(Struct, frozen=True, array_like=True):
     ] = ()
     """Bitmaps of the senders whose counted update was made for `round`, for the round before, and so on.
 
-    A sender's bit is its slot, the number of its part of the training data.
+    A sender's bit is its slot.
     """

@@ -1,4 +1,4 @@
-"""The ops of compression: the tensor computations that servers and clients request by name.
+"""The ops of compression.
 
 An op takes tensors (`inputs`) and scalar `params`, and returns tensors and scalar metrics. `task` names the caller.
 `descriptor.py` lists the inputs and outputs of each.

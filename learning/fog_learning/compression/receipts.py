@@ -1,9 +1,8 @@
 """The server's record of which compressed updates it has counted, and which error-feedback residuals are lost.
 
 An update counts if it goes into the server's model. If it does not, its sender must add it back to the residual, so the
-server tells the sender in a receipt. A sender is identified by its slot, the number of its part of the training data,
-and an update by its round and its fingerprint, a short hash. The strings in `field(name=...)` are the names under which
-checkpoints store the fields.
+server tells the sender in a receipt. A sender is identified by its slot, and an update by its round and its
+fingerprint, a short hash.
 """
 
 from __future__ import annotations

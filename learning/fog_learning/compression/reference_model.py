@@ -4,8 +4,7 @@ The sender has the true weights w, and shares a reference model w̃ with its rec
 = C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds. A scheme is a
 codec with its parameter, and a delivery is what a receiver is sent: some changes, or the full model.
 
-This module holds only refs (references to tensors), and leaves the arithmetic to ops, the computations that a `RunOp`
-requests by name. The strings in `field(name=...)` are the names under which checkpoints store the fields.
+This module holds only refs, and leaves the arithmetic to ops.
 """
 
 from __future__ import annotations

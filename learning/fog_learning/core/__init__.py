@@ -1,6 +1,6 @@
 """The types that the rest of the package builds on.
 
-`Method` describes a learning method, and `Role` a part of it such as its server. An `Op` is a named tensor computation
-that a `Backend` runs, for example on `Arrays`. `RoundLog` tracks a job's rounds, and the registry finds methods by
-name. The folder `costs/` estimates what a job will cost, and `evaluation/` has the metrics. Read `method.py` first.
+`Method` describes a learning method, and `Role` a part of it such as its server. `RoundLog` tracks a job's rounds, and
+the registry finds methods by name. The folder `costs/` estimates what a job will cost, and `evaluation/` has the
+metrics. Read `method.py` first.
 """

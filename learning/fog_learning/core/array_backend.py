@@ -1,7 +1,4 @@
-"""The interfaces through which ops that need only numpy use their backend. This module does not import torch.
-
-An op is a named tensor computation, and the backend runs the ops of one job on one node.
-"""
+"""The interfaces through which ops that need only numpy use their backend. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ class ArrayBackend(Protocol):
         ...
 
     def count_rows(self, slot: int) -> int:
-        """Return the number of examples in one of this node's slots (numbered parts of the training data)."""
+        """Return the number of examples in one of this node's slots."""
         ...
 
 

@@ -1,6 +1,6 @@
 """Named numpy arrays, which hold models and updates where torch is not needed, and their safetensors encoding.
 
-A block is a top-level part of a model. An array belongs to the block that its name gives before the first dot.
+An array belongs to the block that its name gives before the first dot.
 """
 
 from __future__ import annotations

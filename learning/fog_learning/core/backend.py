@@ -1,14 +1,14 @@
 """The interface of a backend, which does the tensor work of one job on one node.
 
-A backend runs ops (named computations such as `train`), converts their values to and from bytes, and checks before the
-start whether the job can run. A job consists of tasks, such as a server and trainers. A task's state machine only names
-an op, references to its inputs, and scalar params. The runtime passes the values to the backend and stores the outputs:
+A backend runs ops, converts their values to and from bytes, and checks before the start whether the job can run. A job
+consists of tasks, such as a server and trainers. A task's state machine only names an op, references to its inputs, and
+scalar params. The runtime passes the values to the backend and stores the outputs:
 
     outputs, metrics = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 
-A slot is one node's numbered part of the training data. Values are opaque outside the backend. An op leaves its inputs
-unchanged, unless the docstring of its function says `in place`. A backend runs one op at a time, except for those that
-are requested with `RunOpWithArgument.concurrent`. This module does not import torch.
+Values are opaque outside the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in
+place`. A backend runs one op at a time, except for those that are requested with `RunOpWithArgument.concurrent`. This
+module does not import torch.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Backend(OpRunner, Protocol):
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
-        """The blocks (top-level layers) of a user's own model. Empty before the preflight, and for built-in models."""
+        """The blocks of a user's own model. Empty before the preflight, and for built-in models."""
         ...
 
     @property

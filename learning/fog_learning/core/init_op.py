@@ -1,4 +1,4 @@
-"""The op (a tensor computation that is requested by name) that produces a job's initial weights."""
+"""The op that produces a job's initial weights."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from fog_learning.job.blocks import shared_blocks
 def init(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the initial model as the output `weights`, and its size as the metric `bytes`.
 
-    The param `layers` restricts the model to some blocks (top-level layers). It is a comma-separated list, in which
-    `!NAME` excludes a block. The param `slot` is the number of this node's part of the training data. If it is given,
-    the metric `examples` is the size of that part. `task` and `inputs` are unused, but all ops have this signature.
+    The param `layers` restricts the model to some blocks. It is a comma-separated list, in which `!NAME` excludes a
+    block. If it is given, the metric `examples` is the size of that part.
     """
     layers = parse_block_names(params.get("layers"))
     full_weights = backend.initial_arrays()

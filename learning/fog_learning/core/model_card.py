@@ -7,8 +7,8 @@ version number there.
 
 A card may come from anybody, so it is not trusted. Throughout this module, `path` only names the result in errors, and
 `weights` maps names to tensors or arrays. A spec describes an architecture, a block is a top-level layer of it, and a
-spec with a `factory` is a custom module, a user's own torch model. A Learner is a user's own training code. A source is
-one of several nodes that each supply different features (a view) of the same examples.
+spec with a `factory` is a custom module, a user's own torch model. A source is one of several nodes that each supply
+different features (a view) of the same examples.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table of the ops that learning methods share. An op is a named tensor computation, such as `train`.
+"""The table of the ops that learning methods share.
 
 The table only describes the ops, so importing it does not import torch. Backends run them
 (`fog_learning.core.backend`), and the module that implements an op documents its inputs and outputs. An op leaves its

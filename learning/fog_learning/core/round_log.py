@@ -1,7 +1,6 @@
 """The round log, which tracks rounds from their opening until they enter the job's history.
 
-It belongs to the job's root, the task that closes rounds, such as the server of federated averaging. A round's record
-has its metrics in `numbers`, and a `Ref` is a reference to a model's tensors.
+It belongs to the job's root. A round's record has its metrics in `numbers`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Validates the arrays that are read from a data set's files, and converts them for torch with little extra memory.
 
-A row is one example. A `DataError` takes two messages: a detailed one, and one without file names or values.
+A `DataError` takes two messages: a detailed one, and one without file names or values.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Array-like rows that are read only when a batch needs them. Selecting rows copies just their indices.
 
-They let a node train on image folders and arrays that are too large for its memory. A row is one example.
+They let a node train on image folders and arrays that are too large for its memory.
 """
 
 from __future__ import annotations

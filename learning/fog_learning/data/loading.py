@@ -1,9 +1,8 @@
 """Find a data set by its name, and read it with the loader for its format.
 
-A name is looked up in the `datasets:` mapping of the agent (the node's daemon), then in $FOGLEARN_DATA/NAME. `digits`
-and `diabetes` come with scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one
-folder of images or WAV files per class. The file names decide which loader is used. A detector's job reads photos with
-boxes instead.
+A name is looked up in the `datasets:` mapping of the agent, then in $FOGLEARN_DATA/NAME. `digits` and `diabetes` come
+with scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one folder of images or
+WAV files per class. The file names decide which loader is used. A detector's job reads photos with boxes instead.
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.

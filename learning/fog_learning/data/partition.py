@@ -1,4 +1,4 @@
-"""Partition a training set among a job's slots. A slot is one node's numbered part of the data.
+"""Partition a training set among a job's slots.
 
 This is for jobs in which all nodes have the same data set, and each trains on a part of it. The result depends only on
 the labels, the number of slots, the settings and the seed, so every node computes the same one.

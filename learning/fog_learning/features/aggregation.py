@@ -1,8 +1,7 @@
 """Validates the job file's key `aggregation`, which can replace the mean of the updates by a rule that withstands
 hostile (Byzantine) nodes.
 
-`job.averaging` is that key in its parsed form. A `Conflict` gives a setting that cannot be combined with such a rule,
-and the reason that the user is shown, in which `$rule` stands for the rule's name.
+`job.averaging` is that key in its parsed form. In a conflict's reason, `$rule` stands for the rule's name.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Validates a job file that asks for anomaly detection with `loss: reconstruction`.
 
 Such a job trains `autoencoder` or `kmeans` without labels, and reports an example as an anomaly if its reconstruction
-error exceeds a threshold, which `evaluation.false_alarms` tunes. Each `Conflict` gives a setting that cannot be
-combined with it, the reason that the user is shown, and optionally the test that detects it. Without a test, any job
-that has the setting is refused.
+error exceeds a threshold, which `evaluation.false_alarms` tunes. Without a test, any job that has the setting is
+refused.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Validates the job file's section `rounds`, which asks for asynchronous rounds (FedBuff, Nguyen et al. 2022).
 
-The server collects updates in a buffer, and closes a round as soon as that is full. A `Conflict` gives a setting that
-cannot be combined with this, and the reason that the user is shown. `plan` is the job's parsed `method` section. The
-codecs `sign` (signSGD), `tcs` (time-correlated sparsification) and `auto` need all nodes to be in the same round.
+The server collects updates in a buffer, and closes a round as soon as that is full. The codecs `sign` (signSGD), `tcs`
+(time-correlated sparsification) and `auto` need all nodes to be in the same round.
 """
 
 from __future__ import annotations

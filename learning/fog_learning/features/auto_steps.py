@@ -1,8 +1,5 @@
 """Validates a job file with `method.local_steps: auto`, in which the root (the top-level server) chooses how many
 optimiser steps the nodes take in each round.
-
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
-"""Validates the job file's section `checkpoint`, with which the root (the server that closes the rounds) writes
-checkpoints less often than every round.
+"""Validates the job file's section `checkpoint`, with which the root writes checkpoints less often than every round.
 
-After a crash the root may then go back many rounds, so the nodes must be able to train all of them again. Each
-`Conflict` gives a setting that cannot be combined with `checkpoint`, the reason that the user is shown, and optionally
-the test that detects it.
+After a crash the root may then go back many rounds, so the nodes must be able to train all of them again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Validates the job file's key `contributions`, with which the root (the server that closes the rounds) measures how
-much each node's update improves the model, for example as a Shapley value.
+"""Validates the job file's key `contributions`, with which the root measures how much each node's update improves the
+model, for example as a Shapley value.
 
-`job.valuation` is that key in its parsed form. Each `Conflict` gives a setting that cannot be combined with it, the
-reason that the user is shown, and optionally the test that detects it. To value an update is to measure its gain.
+`job.valuation` is that key in its parsed form. To value an update is to measure its gain.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ def too_many_nodes_reason(job: JobFile, nodes: int) -> str | None:
 def contribution_metric(job: JobFile) -> PrimaryMetric:
     """Return the metric whose gain is divided among the nodes. Raise ConfigError if the job has no such metric.
 
-    By default it is the held-out loss, or the first metric of a job with a Learner (the user's own training code).
+    By default it is the held-out loss, or the first metric of a job with a Learner.
     """
     assert job.valuation is not None
     # Training metrics are left out. LOSS is the training loss, so the name "loss" is given to the held-out loss below.

@@ -1,8 +1,4 @@
-"""Validates a job that trains the model `detector`, and fills in the keys that follow from it.
-
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it.
-"""
+"""Validates a job that trains the model `detector`, and fills in the keys that follow from it."""
 
 from __future__ import annotations
 

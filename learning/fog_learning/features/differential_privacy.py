@@ -1,10 +1,8 @@
 """Validates the job file's section `privacy.dp`: training with differential privacy.
 
 The noise hides either each row of data (DP-SGD, Abadi et al. 2016) or each node (DP-FedAvg, McMahan et al. 2018). Most
-rules refuse a setting that would release something about the data without noise. Each `Conflict` gives a setting that
-cannot be combined with it, the reason that the user is shown, and optionally the test that detects it. `job.learner` is
-the user's own training code, if there is any. A job "evaluates privately" if the nodes evaluate on their own held-out
-rows, with noise.
+rules refuse a setting that would release something about the data without noise. A job "evaluates privately" if the
+nodes evaluate on their own held-out rows, with noise.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Validates the job file's key `model.exits`, which adds side heads: small classifiers at which easy examples leave the
 model early.
 
-Each `Conflict` gives a setting that cannot be combined with it, and the reason that the user is shown. It applies if
-the job has that setting, unless a third argument tests for it. In the reasons, to "cut" a model is to split it across
-nodes, and "blocks" are its top-level layers. `fog_learning.models.exits` reads the keys of the heads themselves.
+In the reasons, to "cut" a model is to split it across nodes, and "blocks" are its top-level layers.
+`fog_learning.models.exits` reads the keys of the heads themselves.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Validates the job file's section `data.image`, for data sets that are folders of images.
-
-A `Conflict` gives a setting that cannot be combined with augmentation, and the reason that the user is shown.
-"""
+"""Validates the job file's section `data.image`, for data sets that are folders of images."""
 
 from __future__ import annotations
 

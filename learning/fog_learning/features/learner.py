@@ -1,9 +1,7 @@
 """Validates the job file's section `learner`, with which a user's own training code (a Learner) replaces the built-in
 training loop and the keys `model`, `data` and `loss`.
 
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. `plan_of` gives the descriptor of the job's learning method, and the plan, which is the parsed
-`method` section.
+`plan_of` gives the descriptor of the job's learning method, and the plan, which is the parsed `method` section.
 """
 
 from __future__ import annotations

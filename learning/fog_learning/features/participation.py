@@ -2,8 +2,7 @@
 
 With `participation.grants`, the server also asks the scheduler of its radio link which of the sampled nodes may send.
 `job.training_slots` is the number of nodes that can train, or 0 if the job file leaves it open, and `job.averaging` is
-the aggregation rule. A `Feature` lists the validation rules of an optional setting. Each `Conflict` among them gives
-another setting that cannot be combined with it, the reason that the user is shown, and optionally a test to detect it.
+the aggregation rule.
 """
 
 from __future__ import annotations

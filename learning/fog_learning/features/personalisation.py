@@ -1,9 +1,7 @@
 """Validates the two sections of a job file that concern personalised models.
 
 `adaptation` fine-tunes the final model on each node. Its `held_out` nodes never train, and so show how the model adapts
-to newcomers. `own_models` says where the nodes' personalised models go when the job ends. A `Conflict` gives a setting
-that cannot be combined with a section, and the reason that the user is shown. `plan` is the job's parsed `method`
-section.
+to newcomers. `own_models` says where the nodes' personalised models go when the job ends.
 """
 
 from __future__ import annotations

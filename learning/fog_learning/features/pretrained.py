@@ -1,8 +1,6 @@
 """Validates a job file that fine-tunes a pretrained model, which is called its base.
 
-`FEATURE` holds the rules for the jobs that its `when` selects. Each `Conflict` gives a setting that cannot be combined
-with a pretrained model, the reason that the user is shown, and optionally the test that detects it. The nodes check the
-rest once they have the base.
+The nodes check the rest once they have the base.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The validation rules for job files that secure aggregation and differential privacy share.
 
-Each `Conflict` gives a setting that would defeat them, the reason that the user is shown, and optionally the test that
-detects it. Rows "move" if training examples are sent from one node to another.
+Rows "move" if training examples are sent from one node to another.
 """
 
 from __future__ import annotations

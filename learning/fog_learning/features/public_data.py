@@ -16,7 +16,7 @@ from fog_learning.job.sections import JobFile
 
 
 def _check_source(job: JobFile) -> None:
-    """Check where the public rows (examples) come from. Without a name, they are set aside from the job's data set."""
+    """Check where the public rows come from. Without a name, they are set aside from the job's data set."""
     data = job.data
     assert data.public is not UNSET
     if data.public.name is None and data.local:

@@ -5,7 +5,7 @@ Captured rows are requests that a node has stored while serving the model, and o
 its captured rows, and they never leave that node.
 
 A `Feature` is something that a job can ask for. Each of its `Conflict`s gives a setting that cannot be combined with
-it, the reason that the user is shown, and optionally the test that detects it. A Learner is a user's own training code.
+it, the reason that the user is shown, and optionally the test that detects it.
 """
 
 from __future__ import annotations

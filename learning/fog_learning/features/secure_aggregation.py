@@ -1,9 +1,7 @@
 """Validates the job file's key `privacy.secure_aggregation`, with which the server, or the head of a cluster in an
 aggregation tree, learns only the sum of the nodes' masked updates.
 
-`FEATURE` holds the rules that a job with this key must obey. Each `Conflict` gives a setting that cannot be combined
-with it, and the reason that the user is shown. It applies whenever the job has that setting, unless it brings its own
-test. `job.stated_data_node_count` is 0 if the job file leaves it open.
+`job.stated_data_node_count` is 0 if the job file leaves it open.
 """
 
 from __future__ import annotations

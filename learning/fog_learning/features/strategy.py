@@ -1,8 +1,7 @@
 """Validates how a job's server makes the next model from a round's updates.
 
 The job file can name a Strategy, which is the user's own code, in the section `strategy`, or a built-in optimiser in
-`method.server_optimizer`. A `Feature` holds the rules for a job that has one of these keys. A `Conflict` is a rule
-that forbids another setting, with the reason that the user is shown.
+`method.server_optimizer`.
 """
 
 from __future__ import annotations
@@ -99,10 +98,7 @@ SERVER_OPTIMIZER: Final = Feature(
 
 
 def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
-    """Validate the strategy or server optimiser. Each method that supports them calls this from its own check.
-
-    `plan` is the job's parsed `method` section.
-    """
+    """Validate the strategy or server optimiser. Each method that supports them calls this from its own check."""
     if job.averaging.rule == "each" and job.strategy is UNSET:
         raise ConfigError(
             "aggregation: each keeps every update for the job's `strategy`, and this job has none; "

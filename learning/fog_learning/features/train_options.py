@@ -30,7 +30,7 @@ SERVER_LR: Final = {"adam": 0.01, "yogi": 0.01}
 ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
 """The Python module whose training op replaces all others if examples arrive during the job (`data.arrive`).
 
-That op trains on the new examples (rows) of one time interval after another.
+That op trains on the new examples of one time interval after another.
 """
 UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),

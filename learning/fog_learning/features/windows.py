@@ -1,9 +1,4 @@
-"""Validates the job file's section `data.windows`, which cuts a time series into examples of consecutive rows.
-
-`FEATURE` holds the rules that a job with this section must obey. (It is unrelated to `data.features`, the model's input
-columns.) Each `Conflict` gives a setting that cannot be combined with the section, and the reason that the user is
-shown. It applies whenever the job has that setting, unless it brings its own test.
-"""
+"""Validates the job file's section `data.windows`, which cuts a time series into examples of consecutive rows."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
 """The speed, link and energy figures by which the coordinator compares nodes when it decides where a job's work runs.
 
 They come from the facts that a node's agent has measured and reported. The rest are defaults, some by the node's tier
-(its class, from a small `thing` to `cloud`), and the profile can list which ones. An op is one tensor computation, such
-as a round's local training. Suffixes give the units: `_s` is seconds, `_w` watts, `_j` joules, and `bytes_s` bytes per
-second.
+(its class, from a small `thing` to `cloud`), and the profile can list which ones. Suffixes give the units: `_s` is
+seconds, `_w` watts, `_j` joules, and `bytes_s` bytes per second.
 """
 
 from __future__ import annotations

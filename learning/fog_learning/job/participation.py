@@ -1,7 +1,6 @@
 """The job file's section `participation`, which samples the nodes that train in a round (McMahan et al. 2017).
 
-The root (the server that closes the rounds) applies the rules. They choose among slots, each of which is one node's
-numbered part of the training data.
+The root applies the rules. They choose among slots.
 """
 
 from __future__ import annotations

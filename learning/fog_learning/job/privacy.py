@@ -1,8 +1,7 @@
 """The job file's section `privacy`: consent to send raw training examples to other nodes, secure aggregation, and
 differential privacy.
 
-The docstrings of the fields are shown to users in the reference. A row is one training example. A Learner is a user's
-own training code, and a Strategy a user's own code for the server's step.
+The docstrings of the fields are shown to users in the reference.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The section `model` of a job file that serves or exports a trained model from the coordinator's registry.
 
 The registry keeps numbered versions of each model. A version has a card, which describes how it was trained, and may
-have exports, which are ONNX files of one precision. A Learner is a user's own training code.
+have exports, which are ONNX files of one precision.
 """
 
 from __future__ import annotations

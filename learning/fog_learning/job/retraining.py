@@ -1,7 +1,6 @@
 """The job file's section `retrain`, with which a job starts from a model version in the coordinator's registry.
 
-The job may also train on captured examples, which are requests that the nodes have stored while serving that model. A
-Learner is a user's own training code.
+The job may also train on captured examples, which are requests that the nodes have stored while serving that model.
 """
 
 from __future__ import annotations

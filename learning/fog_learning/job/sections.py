@@ -7,12 +7,6 @@ Parsing is strict: an unknown key, a wrong type or an impossible value gives a C
 Ranges are part of the types, so they hold for a job from any source. The sections `method` and `model` are plain
 mappings here, because their types depend on the method (`Method.plan`) and the model (`fog_learning.models`) that they
 name. `fog_learning.validation.job_reader` reads files and checks all sections together.
-
-A slot is one node's numbered part of the training data. A method consists of roles, such as server and trainer, and a
-task is one instance of a role on a node. The root is the task that closes the rounds, such as the server of `fedavg`.
-A node's tier is its class, from a small `thing` to `cloud`, and its site is its local network. A Learner is a user's
-own training code, and a Strategy a user's own code for aggregation. Each node runs a daemon, its agent, which starts a
-worker process for each job. The registry is the coordinator's store of models.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reads and checks a job's `models` section, which gives groups of nodes a different model from the job's (ADR 44).
 
 A group selects nodes by name, tier (such as edge or cloud), site, labels or *slot*, which is the number of the part of
-the training data that a node holds. A *fleet* is a coordinator with its nodes. This module does no I/O and does not
-import numpy.
+the training data that a node holds. This module does no I/O and does not import numpy.
 """
 
 from __future__ import annotations

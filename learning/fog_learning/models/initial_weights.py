@@ -1,7 +1,7 @@
 """Draw the initial weights of a built-in model with numpy, without importing torch.
 
-A model is a chain of named blocks, each a few layers. A block's weights depend only on the seed and the block's name,
-so a node that holds part of a split model draws the same values as one that holds all of it.
+A block's weights depend only on the seed and the block's name, so a node that holds part of a split model draws the
+same values as one that holds all of it.
 """
 
 from __future__ import annotations

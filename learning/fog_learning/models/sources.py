@@ -1,8 +1,8 @@
 """Work out the shapes of a joint model, for vertical learning over several data sources.
 
 The sources, such as cameras, see the same examples. Each has a slot and a view, which is the job's setting of what that
-source sees of an example. A model is a chain of blocks (groups of layers). Each source runs the first blocks, called
-its branch. The branches' features are joined, and the shared blocks run on the result.
+source sees of an example. Each source runs the first blocks, called its branch. The branches' features are joined, and
+the shared blocks run on the result.
 
 A `ModelSpec` describes a built-in model by its `blocks`. For a custom module (a user's `nn.Module`) it names a
 `factory` instead, and its field `told` holds the blocks' shapes and costs as measured with torch. This module does not

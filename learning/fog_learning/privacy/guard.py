@@ -1,9 +1,7 @@
 """Enforce a node's differential privacy (DP) budgets on the ops of a job.
 
-An op is a named tensor computation, such as `train`, that a task (one participant of the job) asks a backend to run. It
-reads the data of a slot, which is one node's numbered part of the training data. DP protects either each row (training
-example), by DP-SGD on the node, or each node, by noise that the server adds to the mean of the updates. sigma is the
-noise multiplier, and rate the probability that a row is in a batch.
+DP protects either each row, by DP-SGD on the node, or each node, by noise that the server adds to the mean of the
+updates. sigma is the noise multiplier, and rate the probability that a row is in a batch.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ PUBLIC_METRICS: Final = ("examples", "steps")
 CACHED_RESULTS: Final = 2
 """How many of the newest trainings, and of the newest evaluations, are saved so that repeating them costs no budget."""
 DEFAULT_LEDGER_NAME: Final = "learner"
-"""The name of the privacy ledger for a Learner (a user's training code) that asks for no data set by name."""
+"""The name of the privacy ledger for a Learner that asks for no data set by name."""
 
 
 class PrivateBackend(Backend, Protocol):

@@ -19,8 +19,8 @@ BLOCK_VALUES = 1 << 16
 class DpSgdMechanism(NamedTuple):
     """The parameters of one DP-SGD training that the node has recorded in its ledger of spent privacy budget.
 
-    `sigma` is the noise multiplier, `rate` the probability that a row (training example) is in a batch, and `clip`
-    the largest norm of a row's gradient. If `rate` and `sigma` are 0, the training reads no row.
+    `sigma` is the noise multiplier, `rate` the probability that a row is in a batch, and `clip` the largest norm of a
+    row's gradient. If `rate` and `sigma` are 0, the training reads no row.
     """
 
     sigma: float

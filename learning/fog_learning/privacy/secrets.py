@@ -1,6 +1,6 @@
 """The keys and secret randomness that a node passes to computations such as those of secure aggregation.
 
-An op (a named tensor computation) gets them as an input only if it is declared with `Op.secrets`.
+An op gets them as an input only if it is declared with `Op.secrets`.
 """
 
 from __future__ import annotations

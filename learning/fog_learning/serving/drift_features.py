@@ -1,4 +1,4 @@
-"""Turns the rows (single examples) that a model has answered into the features that are watched for drift."""
+"""Turns the rows that a model has answered into the features that are watched for drift."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Detects drift in the inputs and outputs of a model that a node serves (ADR 86). Needs only numpy.
 
-`drift_features` turns the answered rows (single examples) into features, and the detector here collects them into
-windows. `drift_windows` summarises each window in statistics, and `drift_ranges` compares these with what is normal.
+`drift_features` turns the answered rows into features, and the detector here collects them into windows.
+`drift_windows` summarises each window in statistics, and `drift_ranges` compares these with what is normal.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Builds the commands with which a server turns a round's updates into the next model.
 
 The server runs `accept_update_op` for each update, `merge_updates_op` for their mean, and then the step of
-`ServerStrategy` if the job has one. This module does no I/O. Its commands name the following ops (tensor computations
-that the runtime runs), where a question mark marks an optional value:
+`ServerStrategy` if the job has one. This module does no I/O. Its commands name the following ops, where a question mark
+marks an optional value:
 
 - `accumulate` takes sum?, add, like and the params n and without. It gives sum and the metric n.
 - `vet` only checks an update. It takes add, like and the param without.
@@ -20,8 +20,7 @@ update must match. `without` lists, with commas, the blocks (top-level submodule
 `m` and `v` are the optimiser's moments, and `byzantine` is the number of hostile updates to tolerate.
 
 The command is RunOp(op, refs, tag, numbers, into). `refs` are the op's inputs, each a Blob (stored bytes) or a Handle
-(the name of a value in memory). `tag` is a tuple that comes back when the op ends. `numbers` are its scalar params, and
-`into` names the handles that receive its outputs.
+(the name of a value in memory). `numbers` are its scalar params, and `into` names the handles that receive its outputs.
 """
 
 from __future__ import annotations
@@ -139,7 +138,7 @@ class ServerStrategy(Struct):
 
     @classmethod
     def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
-        """Return the job's server step, or UNSET if the mean is the next model. `plan` is its `method` section."""
+        """Return the job's server step, or UNSET if the mean is the next model."""
         if job.has_strategy:
             return cls()
         settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}

@@ -6,8 +6,8 @@ unchanged. These tensors are named `~DTYPE/NAME` and count as untrained, like ru
 changes. The config is a tensor of JSON bytes with an empty NAME. All nodes return the same bytes, so averaging keeps
 them intact.
 
-Only a job with a Learner (a user's own training class) has a sidecar. The code that runs the Learner adds it to the
-first weights, and takes it out again for training, evaluation and the final model (ADR 61).
+Only a job with a Learner has a sidecar. The code that runs the Learner adds it to the first weights, and takes it out
+again for training, evaluation and the final model (ADR 61).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Personalises a model with a few steps of plain SGD on one slot, a node's numbered part of the data.
+"""Personalises a model with a few steps of plain SGD on one slot.
 
-Both functions are ops: computations that a participant of the job, such as a trainer, requests by name. `task` is that
-participant's id. An op takes named inputs and scalar params, and returns named outputs and metrics. The backend holds
-the model and the rows (examples).
+Both functions are ops. An op takes named inputs and scalar params, and returns named outputs and metrics. The backend
+holds the model and the rows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Chooses the batch size for evaluation: how many rows (examples) go through the model at once.
+"""Chooses the batch size for evaluation: how many rows go through the model at once.
 
 The size follows from the job and its model, not from the memory that is currently free, so that a repeated evaluation
 gives bit-identical results.

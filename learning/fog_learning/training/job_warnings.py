@@ -1,4 +1,4 @@
-"""Collects warnings in the child process that runs a Learner, a user's own training class.
+"""Collects warnings in the child process that runs a Learner.
 
 They are sent to the parent process, the job's worker, with the reply to its current request. They end up in the job's
 status (ADR 77).

@@ -1,8 +1,8 @@
 """The interface for a user's own training code.
 
-The user subclasses `Learner`, and each node of a job builds one instance for its slot, its numbered part of the
-training data. This module imports only numpy and the standard library, because it also runs in the user's environment.
-An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
+The user subclasses `Learner`, and each node of a job builds one instance for its slot. This module imports only numpy
+and the standard library, because it also runs in the user's environment. An error text that is wrapped in `public`
+reveals nothing about the data, so it may leave the node.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Context:
     Its `slot` is then 0.
     """
     datasets: Mapping[str, str] = field(default_factory=dict)
-    """The paths of data sets by name, from `datasets` in the configuration of the agent, the node's daemon."""
+    """The paths of data sets by name, from `datasets` in the configuration of the agent."""
     weight_files: Mapping[str, str] = field(default_factory=dict)
     """The paths of weights by name, from `weights` in the agent's configuration and the job's `learner.weights`."""
     data_folder: str = ""

@@ -1,8 +1,8 @@
 """The built-in training loop, and `SupervisedLearner`, which offers it as a Learner.
 
-The loop trains on one slot. Its `backend` holds the job's settings, the model and the rows. A job with `model:` reaches
-the loop through fog_learning.training.ops, and a job with `learner:` through the class. Both call `train_round` and
-`_predict`, so their results are bit-identical.
+The loop's `backend` holds the job's settings, the model and the rows. A job with `model:` reaches the loop through
+fog_learning.training.ops, and a job with `learner:` through the class. Both call `train_round` and `_predict`, so their
+results are bit-identical.
 
 An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
 """
@@ -61,7 +61,7 @@ GradientFn = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
 """Takes a batch (x, y), and returns its mean loss and the gradients at the module's current weights."""
 _Reduced = TypeVar("_Reduced")
 DRY_RUN_STEPS: Final = 10
-"""The number of steps that a SupervisedLearner takes in the preflight, a node's check before a job starts."""
+"""The number of steps that a SupervisedLearner takes in the preflight."""
 PLACEHOLDER_ROUNDS: Final = 10**9
 """The value of `train.rounds` while a SupervisedLearner's arguments are checked. Each Round carries the real one."""
 

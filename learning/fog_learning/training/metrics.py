@@ -1,4 +1,4 @@
-"""Validates the metrics that a Learner (a user's own training class) returns, and renames them for the server.
+"""Validates the metrics that a Learner returns, and renames them for the server.
 
 The renamed ones are the metrics of an op, the computation (`train` or `evaluate`) that the Learner was called for. This
 module imports only numpy and the standard library.

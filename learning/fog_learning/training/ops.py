@@ -1,7 +1,7 @@
-"""Training and evaluation on a slot, one node's numbered part of the data. The loop itself is in `local_loop.py`.
+"""Training and evaluation on a slot. The loop itself is in `local_loop.py`.
 
 The functions here are ops: computations that a node's task requests by name. An op takes named inputs (mostly weights)
-and scalar params, and returns named outputs and metrics. Its backend holds the job, the model and the rows (examples).
+and scalar params, and returns named outputs and metrics. Its backend holds the job, the model and the rows.
 
 The input and output called `own` holds the node's personalised tensors, which are not aggregated. It consists of whole
 blocks, the top-level submodules of the model.

@@ -1,7 +1,6 @@
-"""Packs training rows (examples) for other nodes, and validates those that arrive. The job must allow sharing them.
+"""Packs training rows for other nodes, and validates those that arrive. The job must allow sharing them.
 
-Rows belong to a slot, one node's numbered part of the training data. The `backend` holds the job, its model and the
-local rows.
+The `backend` holds the job, its model and the local rows.
 
 Packed rows are a dict of tensors. `x` (rows, …) and `y` (rows,) are as stored, and the model takes (x - `shift`) /
 `divide`. A regression also has `target_shift` and `target_divide`, which scale `y` in the same way.

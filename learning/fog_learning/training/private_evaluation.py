@@ -1,4 +1,4 @@
-"""Evaluates a model on a node's rows (examples) in a job with differential privacy (`privacy.dp`).
+"""Evaluates a model on a node's rows in a job with differential privacy (`privacy.dp`).
 
 It only counts the correct predictions, because that count has sensitivity 1. Noise is added to it elsewhere.
 """

@@ -1,4 +1,4 @@
-"""Connects the built-in training loop to DP-SGD (`dp.sgd`), for differential privacy of each row (example)."""
+"""Connects the built-in training loop to DP-SGD (`dp.sgd`), for differential privacy of each row."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from fog_learning.training.throttling import pause_if_throttled
 def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgdMechanism) -> GradientFn:
     """Return a gradient function that ignores its arguments, samples its own batches and reports a loss of 0.
 
-    It trains the model in `backend` on the rows of `slot`, the node's numbered part of the data. `mechanism` holds the
-    settings of DP-SGD and a secret key, which here also seeds the augmentation of images. The real loss is withheld,
-    because it has no noise and would reveal something about the rows.
+    It trains the model in `backend` on the rows of `slot`. `mechanism` holds the settings of DP-SGD and a secret key,
+    which here also seeds the augmentation of images. The real loss is withheld, because it has no noise and would
+    reveal something about the rows.
     """
     job = backend.job
     module = backend.models.training_module()

@@ -29,7 +29,7 @@ FLOWER_NOISE_MODULES: Final = (
 
 
 def round_seed(seed: int, slot: int, round_number: int) -> int:
-    """Return the seed for one round on one slot (a node's numbered part of the data), given the job's seed."""
+    """Return the seed for one round on one slot, given the job's seed."""
     return int.from_bytes(hashlib.blake2b(f"{seed}/{slot}/{round_number}".encode(), digest_size=4).digest(), "little")
 
 

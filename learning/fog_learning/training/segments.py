@@ -1,8 +1,8 @@
 """Training one segment of a model in split learning: forward and backward pass, optimiser step, and activations.
 
-A model is a sequence of blocks (top-level layers). Split learning cuts it into segments that run on different nodes,
-which exchange activations and their gradients at each cut. The functions here are shared by the split-learning methods.
-`backend` gives them the job's settings, model and device.
+Split learning cuts it into segments that run on different nodes, which exchange activations and their gradients at each
+cut. The functions here are shared by the split-learning methods. `backend` gives them the job's settings, model and
+device.
 
 The backward pass first computes the gradient of the input, for which the previous segment waits. The gradient of the
 weights is computed while the first is being sent, without repeating any work. A custom module (a user's own code, which

@@ -1,8 +1,7 @@
 """Simulates the time and energy of over-the-air aggregation in a radio cell, for one job at a time.
 
 The nodes send their model updates at once as analogue signals, so that the base station receives their sum.
-`AirChannel` computes that sum, and `AirOps` wraps the job's backend so that its ops (named tensor computations, such as
-averaging) use it. Nodes are identified by their slot, the number of their part of the training data.
+`AirChannel` computes that sum, and `AirOps` wraps the job's backend so that its ops use it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The interface between a simulated base station and its link mode, the policy for which nodes may send in a round.
 
-What a node sends is its model update. The node is identified by its slot, the number of its part of the training data.
-The suffixes are units: `_s` seconds, `_j` joules, `_w` watts and `_m` metres.
+What a node sends is its model update. The suffixes are units: `_s` seconds, `_j` joules, `_w` watts and `_m` metres.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The base station of a simulated radio cell, which decides in each round which nodes may upload their updates.
 
-A job's server (its root task) asks by running `grant`, an op or named computation that the simulator hands to the
-station. The station consults its link mode, the policy that either schedules resource blocks or sums the updates over
-the air. It logs every grant, which is one node's permission to send. Nodes are identified by their slot, the number of
-their part of the training data. It supports one job at a time.
+A job's server asks by running the op `grant`, which the simulator hands to the station. The station consults its link
+mode, the policy that either schedules resource blocks or sums the updates over the air. It logs every grant, which is
+one node's permission to send. It supports one job at a time.
 """
 
 from __future__ import annotations

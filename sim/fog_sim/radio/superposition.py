@@ -2,7 +2,7 @@
 
 All nodes send their model updates at once as analogue signals, each scaled to cancel its own channel, so the base
 station receives their sum plus noise. A node whose channel is too weak stays silent, and the others get a grant, the
-permission to send. Nodes are identified by their slot, the number of their part of the training data.
+permission to send.
 
 See docs/methods/wireless.md. Source: Zhu, Wang and Huang 2020, "Broadband analog aggregation for low-latency federated
 edge learning".

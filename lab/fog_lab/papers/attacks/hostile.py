@@ -1,8 +1,7 @@
 """An experiment on how well each aggregation rule withstands four hostile (Byzantine) nodes out of twenty.
 
 The rules include the median and trimmed mean (Yin et al. 2018) and Krum (Blanchard et al. 2017). The baseline is the
-accuracy of the plain mean when no node is hostile. No messages are sent: the experiment directly calls the ops, the
-tensor computations that a backend runs by name. Each node trains on one slot, its numbered part of the data.
+accuracy of the plain mean when no node is hostile. No messages are sent: the experiment directly calls the ops.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """A privacy experiment that measures how many of a node's training images an observer can reconstruct.
 
 One attack (Geiping et al. 2020) uses the node's update: undefended, under secure aggregation, and under differential
-privacy (DP) that protects either a row (one training example) or a whole node. The other (He et al. 2019) uses the
-activations that the node sends at the cut point of split learning, which is the method `fcddt`.
+privacy (DP) that protects either a row or a whole node. The other (He et al. 2019) uses the activations that the node
+sends at the cut point of split learning, which is the method `fcddt`.
 """
 
 from __future__ import annotations
@@ -90,10 +90,7 @@ class CuriousObserver(Struct, frozen=True, kw_only=True):
         }
 
     def reconstruct_from_update(self, scenario: str, seed: int) -> ReconstructionScore:
-        """Rebuild the images of the first node. From a sum, the observer rebuilds those of all its nodes.
-
-        Each node trains on one slot, its numbered part of the data.
-        """
+        """Rebuild the images of the first node. From a sum, the observer rebuilds those of all its nodes."""
         slots = range(NODES_BY_SCENARIO[scenario])
         max_nodes = max(NODES_BY_SCENARIO.values())
         privacy = {}

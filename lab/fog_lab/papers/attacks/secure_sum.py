@@ -1,8 +1,7 @@
 """Runs one secure aggregation in a single process, for experiments, benchmarks and tests.
 
 Members mask their updates so that the head, which aggregates them, learns only the sum. Both sides run the same
-protocol classes ("channels") as in a real job. These take events and return commands, such as to send a message or to
-run an op (a named computation on tensors or keys). This module carries out those commands in place of workers and a
+protocol classes ("channels") as in a real job. This module carries out their commands in place of workers and a
 network.
 """
 

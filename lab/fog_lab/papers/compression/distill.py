@@ -174,7 +174,7 @@ def _bytes_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
 
 
 def _mixed_table(results: RunsByCase, setup: DistillationSetup) -> ResultTable:
-    """Return the accuracy per architecture in the runs that mix two. A slot numbers a node's part of the data."""
+    """Return the accuracy per architecture in the runs that mix two."""
     groups = [slot for slot in range(setup.nodes) if slot not in setup.other_slots], setup.other_slots
     rows = [
         [name, *(f"{fmean(result.by_slot[slot] for result in seed_runs for slot in slots):.3f}" for slots in groups)]

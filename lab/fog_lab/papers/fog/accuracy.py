@@ -1,8 +1,7 @@
 """Computes the accuracy by round of fog learning (Hosseinalipour et al. 2020) and of a federated star, in one process.
 
 In fog learning, the members of a cluster average their models by consensus, and the cluster's head takes the result
-from one randomly sampled member. The heads then do the same under the cloud's server. Each device trains on one slot,
-its numbered part of the data.
+from one randomly sampled member. The heads then do the same under the cloud's server.
 
 No messages are needed, because consensus is linear: after k iterations with the mixing matrix W, member i holds the
 mean of the updates weighted by n_j (W^k)_ij, where n_j counts member j's examples. The graph and the sampled member

@@ -1,7 +1,7 @@
 """An experiment on how much of the accuracy lost to non-IID data is regained by sharing a few training examples.
 
 The fog learning paper (Hosseinalipour et al. 2020) calls this caching. A cloud node named "keeper" collects a small
-sample of each node's rows (examples), and all nodes train on them. Each compared variant is called an arm.
+sample of each node's rows, and all nodes train on them. Each compared variant is called an arm.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """An experiment that checks a federated job's estimates of how much each of eight nodes contributes to the model.
 
-Each node trains on one slot, its numbered part of the data, and its gain is the fall in test loss that is credited to
-it. One half of the experiment compares the estimates with exact Shapley values under graded label noise. The other adds
-a free rider that does not train. Both work by overriding the op (a backend's named tensor computation) `train`.
+Each node trains on one slot, and its gain is the fall in test loss that is credited to it. One half of the experiment
+compares the estimates with exact Shapley values under graded label noise. The other adds a free rider that does not
+train. Both work by overriding the op `train`.
 """
 
 from __future__ import annotations

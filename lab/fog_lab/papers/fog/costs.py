@@ -140,7 +140,7 @@ def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
 def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
     """Return the bytes to and from the cloud, all bytes except those between two devices, and the total.
 
-    `run.near` has each node's traffic inside its site (its local network), and `run.far` the rest.
+    `run.near` has each node's traffic inside its site, and `run.far` the rest.
     """
     all_bytes = sum(traffic.received for traffic in (*run.far.values(), *run.near.values()))
     if point.wiring.shape == "star":

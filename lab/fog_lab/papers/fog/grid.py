@@ -2,8 +2,7 @@
 
 In fog learning (Hosseinalipour et al. 2020), each cluster of devices averages its models by consensus and passes the
 result to its edge node. Federated learning is a star. The grid, the savings to reach (PAPER_SAVINGS) and the target
-accuracy were all fixed before the first run. There are three wirings, in which ==== is a link within a site (a local
-network):
+accuracy were all fixed before the first run. There are three wirings, in which ==== is a link within a site:
 
 star:              device ---- cloud
 edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud
@@ -154,11 +153,10 @@ class Workload(Struct, frozen=True, kw_only=True):
         }
 
     def tree_tasks(self, size: int, on_site: bool = False) -> list[FixedTask]:
-        """Return the tasks (the job's participants, one per node) of a fog tree.
+        """Return the tasks of a fog tree, one per node.
 
-        These are the cloud's server and, for each cluster, an edge node (the head) and a site of `size` devices. Each
-        device has the tier "thing" and one slot, its numbered part of the data. The edge nodes share one site, unless
-        `on_site` puts each on the site of its cluster.
+        These are the cloud's server and, for each cluster, an edge node (the head) and a site of `size` devices. The
+        edge nodes share one site, unless `on_site` puts each on the site of its cluster.
         """
         tasks = [FixedTask("server", "server", tier="cloud", site="cloud")]
         for cluster in range(self.clusters):

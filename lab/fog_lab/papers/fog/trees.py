@@ -114,8 +114,7 @@ def cost_ratios_of_fleets(fleets: int, max_nodes: int, seed: int) -> list[tuple[
 def check_planted_groups(fleet_index: int, seed: int) -> tuple[bool, bool]:
     """Return whether no branch (a subtree below the root) mixes planted groups, and whether each group is one branch.
 
-    There are 2 to 6 groups of 3 to 8 nodes, with shuffled names, one site (local network), and a few slow links between
-    them.
+    There are 2 to 6 groups of 3 to 8 nodes, with shuffled names, one site, and a few slow links between them.
     """
     rng = Random(f"groups/{seed}/{fleet_index}")
     planted = [group for group in range(rng.randint(2, 6)) for _ in range(rng.randint(3, 8))]

@@ -119,7 +119,7 @@ class TrainingCost(Struct, frozen=True):
 
 
 class RepeatingBackend(ExactBackend):
-    """A backend that runs each op (a named tensor computation) once per task (participant), and replays its result.
+    """A backend that runs each op once per task, and replays its result.
 
     That is enough because the costs depend only on sizes and FLOPs. One value is changed each time, because identical
     tensors would be transferred only once.

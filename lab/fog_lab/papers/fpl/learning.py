@@ -5,9 +5,8 @@ view). An arm is one of the compared methods. In FPL each source runs the first 
 layer J merges their features before layer F1 or F2. SL is split learning, gFL is federated averaging of the named
 layers only, and "transfer images" is centralised training.
 
-No message is sent. The real ops of each job, the tensor computations that `backend.run` executes by name, run one after
-another in one process. The arguments are the op, the calling task (here none, ""), the inputs and the scalar params.
-Each op returns its outputs and its metrics.
+No message is sent. The real ops of each job run one after another in one process. The arguments are the op, the calling
+task (here none, ""), the inputs and the scalar params. Each op returns its outputs and its metrics.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The live testbed of the experiment `split-inference`, which runs real agents (the nodes' daemons) on this computer.
+"""The live testbed of the experiment `split-inference`, which runs real agents on this computer.
 
 The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. Here
 each agent is slowed to its node's modelled speed by its setting `duty`, the fraction of the time in which it may

@@ -33,7 +33,7 @@ PRIVATE_DEVICE = "private-device"
 EDGE = "edge-1"
 CLOUD = "cloud-1"
 TIER_OF: Final = {DEVICE: "thing", PRIVATE_DEVICE: "thing", EDGE: "edge", CLOUD: "cloud"}
-"""Each node's class of hardware. A "thing" is a small IoT device."""
+"""Each node's class of hardware."""
 NODE_MODELS: Final = {
     "thing": NodeModel(flops=4e9, board="pi4"),
     "edge": NodeModel(flops=20e9, board="pi5"),

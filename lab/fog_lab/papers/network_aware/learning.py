@@ -1,9 +1,8 @@
 """Trains a model according to an offloading plan, for the experiments on network-aware learning (Tu et al. 2020).
 
 In each time interval, rows (training examples, the paper's points) arrive at the nodes. The plan says how many of them
-each node processes, sends to a neighbour or discards. A node is identified by its slot, the number of its part of the
-data set. Training uses the real method's ops, the tensor computations that a backend runs by name and that return
-(tensors, metrics). They run one after another in one process, with exactly the plan's row counts.
+each node processes, sends to a neighbour or discards. Training uses the real method's ops. They run one after another
+in one process, with exactly the plan's row counts.
 """
 
 from __future__ import annotations

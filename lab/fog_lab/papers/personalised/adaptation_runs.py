@@ -1,8 +1,7 @@
 """One run of the experiment `personal`, which compares methods of personalised federated learning.
 
 Simulated nodes train with one server, except for some that are held out of training. The run then measures the accuracy
-of each node's model after adaptation (local fine-tuning). A node is identified by its slot, the number of its part of
-the data set.
+of each node's model after adaptation (local fine-tuning).
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class Accuracies(Struct, frozen=True):
 class StepSizeSweepBackend(TorchBackend):
     """A backend that repeats each adaptation with every step size, so that one training run serves them all.
 
-    A backend runs a job's ops, which are named tensor computations that return (tensors, metrics).
+    A backend runs a job's ops, which return (tensors, metrics).
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:

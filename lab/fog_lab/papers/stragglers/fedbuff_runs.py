@@ -76,7 +76,7 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
     lr: float = 0.1
 
     def slowdown_factors(self, seed: int) -> list[float]:
-        """Return the factor by which each node is slowed, by slot (the number of its part of the data)."""
+        """Return the factor by which each node is slowed, by slot."""
         rng = Random(f"fedbuff-{seed}")
         factors = [self.straggling] * self.stragglers + [
             rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)

@@ -1,8 +1,8 @@
 """Measures the simulated time to a target accuracy in hierarchical federated learning with one slow site.
 
-A site is a group of nodes on one local network. Its head averages their models and reports to the root, a server in the
-cloud. The experiment compares synchronous rounds, rounds that drop the slow site, and asynchronous rounds in which the
-root updates the model whenever `buffer` updates have arrived (FedBuff, Nguyen et al. 2022).
+A site's head averages its nodes' models and reports to the root, a server in the cloud. The experiment compares
+synchronous rounds, rounds that drop the slow site, and asynchronous rounds in which the root updates the model whenever
+`buffer` updates have arrived (FedBuff, Nguyen et al. 2022).
 """
 
 from __future__ import annotations

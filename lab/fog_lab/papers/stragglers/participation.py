@@ -1,7 +1,7 @@
 """Compares the rules by which federated averaging samples its clients, in rounds, seconds and accuracy.
 
 A job selects its rule with the setting `participation.by`. In each round, four of twenty simulated nodes of unequal
-speed train. A node is identified by its slot, the number of its part of the data set. The server has the slot -1.
+speed train. The server has the slot -1.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class CellRun(Struct, frozen=True, kw_only=True):
     node: NodeModel = NodeModel()
 
     def build_fleet(self, seed: int) -> FixedFleet:
-        """Build the simulated nodes, one for each task. A task is the server or a trainer.
+        """Build the simulated nodes, one for each task.
 
         `seed` determines the job, the nodes' positions and the fading.
         """

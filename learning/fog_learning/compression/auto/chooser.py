@@ -1,11 +1,10 @@
 """Chooses a compression scheme (a codec and its parameter) for each node's link if a job sets `compression.up: auto`.
 
 The schemes are ordered in levels, from no compression (level 0) to the strongest. The server measures the links and the
-training loss, and `CostModel` finds the cheapest "choice", which is a level for each slot (one node's numbered part of
-the data). A "call" is the message that asks a node to train, and its "answer" is the update. "Up" is from node to
-server, and "down" the other way.
+training loss, and `CostModel` finds the cheapest "choice", which is a level for each slot. A "call" is the message that
+asks a node to train, and its "answer" is the update. "Up" is from node to server, and "down" the other way.
 
-This module does no I/O. The strings in `field(name=...)` are the names under which checkpoints store the fields.
+This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The names and sizes of the codecs for activations that cross a cut, in training and in serving.
 
-A cut is the point at which a model is split between two nodes. A row holds the values of one example at that point. A
-`Scheme` names a codec and its `amount`. `quantize` sends that many bits per value. `topk` sends that fraction of the
-values, the largest ones, and `ternary` sends only their signs. This module does not import numpy.
+A row holds the values of one example at that point. A `Scheme` names a codec and its `amount`. `quantize` sends that
+many bits per value. `topk` sends that fraction of the values, the largest ones, and `ternary` sends only their signs.
+This module does not import numpy.
 """
 
 from __future__ import annotations

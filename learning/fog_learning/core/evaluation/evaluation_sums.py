@@ -1,14 +1,14 @@
 """Pools the evaluations of batches and nodes, and computes a round's metrics from the total.
 
-A partial result is the evaluation of some rows (examples), as a dict of numbers. It holds `examples`, and means over
-those examples: `loss`, `accuracy`, and for each target k of a regression `error/k` (the squared error), `target/k` and
+A partial result is the evaluation of some rows, as a dict of numbers. It holds `examples`, and means over those
+examples: `loss`, `accuracy`, and for each target k of a regression `error/k` (the squared error), `target/k` and
 `variance/k` (of the target about its mean in these rows).
 
-If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner (a
-user's own training code) may name its means freely. The partial result of an autoencoder holds `mean_score` and a
-histogram (`anomaly_scores`), and that of a detector holds `box_histograms`. Under differential privacy it holds only a
-noisy accuracy (`noisy_accuracy`). A name with a `/` is a breakdown, such as the value for one class or target. The
-breakdowns of `baselines` and `report_counts` are optional.
+If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner
+may name its means freely. The partial result of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`),
+and that of a detector holds `box_histograms`. Under differential privacy it holds only a noisy accuracy
+(`noisy_accuracy`). A name with a `/` is a breakdown, such as the value for one class or target. The breakdowns of
+`baselines` and `report_counts` are optional.
 
 Partial results come from other nodes, so they are validated before they are pooled.
 """
@@ -80,10 +80,7 @@ MIN_RELATIVE_DEVIATION: Final = 1e-12
 """A target whose standard deviation is below this fraction of its mean counts as constant, apart from rounding."""
 ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX = "error/", "target/", "variance/"
 PER_SLOT_PREFIX: Final = "own/"
-"""A round's metric `own/SLOT` is the primary (most important) metric on the held-out rows of that slot alone.
-
-A slot is one node's numbered part of the data.
-"""
+"""A round's metric `own/SLOT` is the primary (most important) metric on the held-out rows of that slot alone."""
 
 
 def regression_partial_result(errors: Sequence[float], targets: Sequence[float], variances: Sequence[float]) -> Metrics:

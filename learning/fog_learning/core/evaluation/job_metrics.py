@@ -1,8 +1,7 @@
 """Computes the metrics that a job chooses in `learner.metrics` or `evaluation.metrics`, for the record of a round.
 
 They are computed from an evaluation, a dict of numbers that has been pooled over all nodes. A name with a `/` in it is
-a breakdown, such as the value for one class, or a count, which has COUNT_PREFIX and was summed instead of averaged. A
-Learner is a user's own training code.
+a breakdown, such as the value for one class, or a count, which has COUNT_PREFIX and was summed instead of averaged.
 """
 
 from __future__ import annotations

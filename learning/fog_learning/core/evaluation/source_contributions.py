@@ -1,7 +1,7 @@
 """The per-slot metrics, such as `adds/SLOT`, that say how much each node contributes to a model.
 
-A slot is a node's numbered part of the data. In vertical federated learning each slot is a source, which supplies some
-of the features of every example, and a fully connected junction layer combines the sources.
+In vertical federated learning each slot is a source, which supplies some of the features of every example, and a fully
+connected junction layer combines the sources.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Simulate training data that arrives over time, by deciding in which interval each row arrives.
 
-This is done for each slot (one node's numbered part of the training data), and the result is the same on every run of a
-job. In the job's `Arrivals` settings, `intervals` is the number of time steps, `part` is the fraction of the rows that
-arrives over all of them on average, and `rate` is the distribution of the count per interval.
+This is done for each slot, and the result is the same on every run of a job. In the job's `Arrivals` settings,
+`intervals` is the number of time steps, `part` is the fraction of the rows that arrives over all of them on average,
+and `rate` is the distribution of the count per interval.
 """
 
 from __future__ import annotations

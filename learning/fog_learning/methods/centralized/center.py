@@ -1,9 +1,7 @@
 """The state machines of centralised training, the baseline in which one node trains on the samples of all others.
 
-Each source holds one slot (a numbered part of the training data) and uploads it, and the center trains on all slots.
-Each of them runs as a task of the job, and gets a roster that lists the live tasks. A state machine receives events and
-returns commands. It holds only refs (references) to tensors, and computes by requesting ops (named tensor
-computations), whose tag comes back with the result. `method.py` lists the ops.
+Each source holds one slot and uploads it, and the center trains on all slots. Each of them runs as a task of the job,
+and gets a roster that lists the live tasks. `method.py` lists the ops.
 """
 
 from __future__ import annotations

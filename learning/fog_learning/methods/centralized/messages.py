@@ -1,8 +1,6 @@
 """The settings and messages of centralised training, the baseline in which one node trains on all samples.
 
-That node is the center. Each source is a node that holds one slot, a numbered part of the training data. `Plan` is the
-`method` section of the job file. A `Ref` is a reference to tensors, which travel beside the message. Tags and `name=`
-arguments are the names on the wire.
+That node is the center.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """Centralised training, the baseline for the other methods: the samples are uploaded once, and one node trains.
 
-The node that trains is the center. The sources are the nodes with data, each of which holds one slot (a numbered part
-of the training data). The job file must consent with `privacy: {share_samples: true}`, which the source checks again.
-Every step takes each slot's batch for that step, as split learning (`fcddt`) and `fedavg` with `local_steps: 1` do, so
-all three see the same rows at the same step.
+The node that trains is the center. The sources are the nodes with data. The job file must consent with `privacy:
+{share_samples: true}`, which the source checks again. Every step takes each slot's batch for that step, as split
+learning (`fcddt`) and `fedavg` with `local_steps: 1` do, so all three see the same rows at the same step.
 
 `METHOD` describes all this to the rest of the system: the settings (`Plan`), the two roles with their state machines,
-the messages, and the ops, which are the tensor computations that those machines request by name:
+the messages, and the ops:
 
 | op | runs on | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|---|

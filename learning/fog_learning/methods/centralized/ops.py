@@ -1,8 +1,7 @@
 """The tensor ops of centralised training: each node exports its samples, and one node trains on all of them.
 
-An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
-named output tensors and metrics. `backend` gives it the job's settings, model and data, and `task` names the caller. A
-slot is one node's numbered part of the training data. A row, or sample, is one training example.
+`backend` gives an op the job's settings, model and data, and `task` names the caller. A row, or sample, is one training
+example.
 """
 
 from __future__ import annotations

@@ -2,10 +2,7 @@
 
 They extend the state machines of the star protocol, in which one server opens each round by sending all trainers a
 *call*. What the star names `weights` is here a node's outputs or, in a call, the *consensus*: the combined outputs of
-all nodes. The machines hold only refs (references) to tensors, and compute by requesting ops (named tensor
-computations) as `RunOp(name, input tensors, tag, scalar params, output names)`. The tag comes back with the result, and
-a Handle names a tensor inside this process. To the ops, `own` is a node's personalised model, and `slot` the number of
-its part of the data.
+all nodes. To the ops, `own` is a node's personalised model.
 """
 
 from __future__ import annotations

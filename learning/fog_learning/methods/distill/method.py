@@ -7,13 +7,13 @@ The variants are:
 
 The protocol is the star of `fog_learning.protocols.star`: one server opens each round by sending the trainers a call.
 But an update holds a node's outputs, and a call brings their combination, the consensus. As in FedMD, a node first
-"digests" the consensus by training on it, and then "revisits" its local data, which is a slot (a numbered part of the
-training data). Public examples are those that all nodes have.
+"digests" the consensus by training on it, and then "revisits" its local data. Public examples are those that all nodes
+have.
 
-This file checks the job's settings (the "plan"), estimates its costs, and lists the ops, the tensor computations that
-the server and the trainers request by name. The star protocol names what travels `weights`, so in the table that is a
-consensus or a node's outputs. `own` is the node's personalised model, `before` the previous consensus, `add` an update,
-and `rows` the number of public examples in a round. `?` marks an optional value.
+This file checks the job's settings (the "plan"), estimates its costs, and lists the ops. The star protocol names what
+travels `weights`, so in the table that is a consensus or a node's outputs. `own` is the node's personalised model,
+`before` the previous consensus, `add` an update, and `rows` the number of public examples in a round. `?` marks an
+optional value.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|

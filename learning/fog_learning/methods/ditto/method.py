@@ -2,9 +2,9 @@
 each node.
 
 Each node trains its personalised model with a pull towards the shared one. The rounds are those of the star protocol,
-in which all trainers talk to one server. Only the trainers' two ops (the tensor computations that they request by name)
-are replaced. These have the inputs and outputs of the standard `train` and `evaluate_local`, and also `own`, which is
-the node's full personalised model. A Learner, which is a user's own training code, is not supported.
+in which all trainers talk to one server. Only the trainers' two ops are replaced. These have the inputs and outputs of
+the standard `train` and `evaluate_local`, and also `own`, which is the node's full personalised model. A Learner is not
+supported.
 """
 
 from __future__ import annotations

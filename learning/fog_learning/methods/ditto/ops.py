@@ -1,9 +1,7 @@
-"""The ops (tensor computations that a node runs by name) with which Ditto trains and evaluates a node's personalised
-model (Li et al. 2021, Algorithm 1).
+"""The ops with which Ditto trains and evaluates a node's personalised model (Li et al. 2021, Algorithm 1).
 
 An op returns its output tensors and its metrics. The input and output `own` is the personalised model, and `weights` is
-the shared one. The backend gives access to the node's model and data, `task` is the id of the trainer that asks, and
-its slot is the number of its part of the training data.
+the shared one. `task` is the id of the trainer that asks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The method `export`, in which one node converts a model from the registry to ONNX files of `model.precision`.
 
 It is used when the export needs data or torch. The node runs the state machine `Converter`, which turns events into
-commands and so requests two ops (named tensor computations):
+commands and so requests two ops:
 
 1. `convert_model` reads the node's files and outputs `converted`. Its metrics say how much each evaluation metric has
    worsened, and on how many `examples`.
@@ -127,7 +127,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    """Raise ConfigError if the job file does not suit an export. `plan` is its parsed `method` section."""
+    """Raise ConfigError if the job file does not suit an export."""
     # A view is what one source sees of each example, in a model that joins the features of several sources.
     refuse_ineffective_keys(
         job.data, "data", ("views",), "one node has the rows of all views, which method.views names"

@@ -1,4 +1,4 @@
-"""The messages of `fcddt`, whose protocol `method.py` describes. Tags and `name=` arguments are stored names."""
+"""The messages of `fcddt`, whose protocol `method.py` describes."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""Declares the learning method federated averaging (McMahan et al. 2017): its roles, its messages, and its ops, which
-are the tensor computations that the roles request by name.
+"""Declares the learning method federated averaging (McMahan et al. 2017): its roles, its messages, and its ops.
 
 There are three variants. Synchronous rounds use `fog_learning.protocols.star`, in which all trainers talk to one
 server, and nodes may share some training examples with each other (`fog_learning.protocols.offload.sharing`). A job
 with the section `rounds` is asynchronous and uses `fog_learning.protocols.buffered`. A job with secure aggregation uses
-`fog_learning.protocols.secure`. `plan` is the parsed `method` section of the job file.
+`fog_learning.protocols.secure`.
 """
 
 from __future__ import annotations

@@ -3,12 +3,9 @@
 They extend those of the star protocol, in which the server opens each round by sending every trainer a call, a message
 with weights. Each trainer keeps a dual variable for every example, and sends only their feature-weighted sum. The
 server keeps each node's newest sum instead of averaging them, and calls each node with a personalised model. The
-relation is the matrix Ω, which describes how alike the nodes' learning problems are. A node is known by its slot, the
-number of its part of the data.
+relation is the matrix Ω, which describes how alike the nodes' learning problems are.
 
-The machines hold only refs (references) to tensors, and ask their worker to run ops, named tensor computations, on
-them. An op's result comes back under the tag that it was given, with its metrics as `numbers`. `method.py` lists the
-ops.
+An op's metrics come back as `numbers`. `method.py` lists the ops.
 """
 
 from __future__ import annotations

@@ -2,13 +2,11 @@
 
 Each node learns a personalised linear last layer by dual ascent. The server couples these models through a learned
 matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`. This file checks a
-job's `method` section (the `plan`), estimates its costs, and lists its ops, the tensor computations that server and
-trainers request by name.
+job's `method` section (the `plan`), estimates its costs, and lists its ops.
 
-In the table, a call is what the server sends one node: its model and its last sum of duals. A slot is the number of a
-node's part of the data, and `slots` counts them. `own` is what a node keeps for itself, and `?` marks an optional
-value. `rate_last_layer` evaluates. `vet_sum` validates the update `add` over `n` examples against the shapes in `like`.
-With `relate`, `take_sums` also updates Ω.
+In the table, a call is what the server sends one node: its model and its last sum of duals. `slots` is the number of
+slots. `own` is what a node keeps for itself, and `?` marks an optional value. `rate_last_layer` evaluates. `vet_sum`
+validates the update `add` over `n` examples against the shapes in `like`. With `relate`, `take_sums` also updates Ω.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|

@@ -1,10 +1,6 @@
 """The aggregator, an inner node of the tree in which fog learning (Hosseinalipour et al. 2020) averages models.
 
-It is a pure state machine: it receives events and returns commands, such as to send a message or to run an op (a named
-tensor computation), and its fields are what a checkpoint holds. Models appear only as a `Ref`, a reference to tensors
-that are stored elsewhere. Each participant of the job is a task, and the roster lists those that this one knows. The
-root is the server at the top of the tree, and the leaves are the trainers, each with one slot (a numbered part of the
-training data).
+The root is the server at the top of the tree, and the leaves are the trainers.
 
 A parent opens a round by sending its members a `Call`. The call's `lineage` grows whenever a node on the path from the
 root restarts, which tells a new call from an outdated one. `method.py` describes the whole protocol.

@@ -6,7 +6,7 @@ The aggregator is the head of a cluster and a member of its parent's, and the pa
 are encoded as changes to the *reference model*, which every node rebuilds from what the root of the tree sends. The
 root's *receipts* tell each sender which of its updates were counted.
 
-No tensors are handled here. A `Ref` refers to stored ones, and `RunOp` requests an op, a named computation on them.
+No tensors are handled here.
 """
 
 from __future__ import annotations

@@ -1,17 +1,14 @@
 """Fog learning (Hosseinalipour et al. 2020), which aggregates at every layer of a tree of clusters.
 
-This module checks the settings of a job with the method `fog` (`Plan` is the job file's `method` section), and builds
-the state machine of each task. A task is one instance of a role, such as `trainer`, on a node, and a `Peer` describes
-it. `METHOD` is the descriptor that tells the framework the method's roles, messages and ops (named tensor
-computations).
+This module checks the settings of a job with the method `fog`, and builds the state machine of each task.
 
 Each task names its parent in `Peer.parent`, and trainers without one belong to the server, the root of the tree. An
 inner node (role `aggregator`) is the *head* of the cluster of its children, and a *member* of its parent's cluster. A
 head opens a round by sending each member a *call*, which carries the weights to train from. In `vertical` mode, all
 members send their updates to the head. In `d2d` (device-to-device) mode, they average among themselves and one model
-goes up. `auto` chooses by cost and reports the reason. Every aggregate carries its example count and its slots (each
-one trainer's numbered part of the training data), and a parent merges only disjoint sets of slots. With
-`mode: vertical`, the result equals that of flat federated averaging, up to rounding.
+goes up. `auto` chooses by cost and reports the reason. Every aggregate carries its example count and its slots, and a
+parent merges only disjoint sets of slots. With `mode: vertical`, the result equals that of flat federated averaging, up
+to rounding.
 
 The ops `init`, `train` and `evaluate` are those of fedavg. In addition, the param `without` names the blocks (groups of
 the model's layers) that `train` leaves out of its update, and `evaluate` takes those blocks from its input `own`. In

@@ -1,10 +1,8 @@
 """The server at the top of fog learning's tree of clusters, which turns the tree's mean into the next global model.
 
-It is a pure state machine: it receives events and returns commands, such as running an *op* (a named tensor
-computation, whose result comes back under the op's tag). Weights are passed as refs, which are references to stored
-values. The root is the *head* (the aggregating parent) of the top cluster, whose *members* are trainers or the heads
-of lower clusters. It opens a round by sending each member a *call* with the weights. Each trainer holds one *slot*, a
-numbered part of the training data. `method.py` describes the protocol and its ops.
+The root is the *head* (the aggregating parent) of the top cluster, whose *members* are trainers or the heads of lower
+clusters. It opens a round by sending each member a *call* with the weights. `method.py` describes the protocol and its
+ops.
 """
 
 from __future__ import annotations
@@ -84,7 +82,7 @@ class Root(MultiTimerMachine, kw_only=True):
 
     After a crash, the root resumes from its checkpoint and calls the open round again under a newer *lineage* (a tuple
     of counters that each call carries and each answer echoes), so that answers to its earlier instance do not count. If
-    it resumes from a replica (a copy of the checkpoint on another node) without models, it first rebuilds them.
+    it resumes from a replica without models, it first rebuilds them.
 
     With `method.deep`, most rounds leave out the *deep blocks*, some named groups of the model's layers. Ops then take
     those blocks from the newest full model, as their input `own`.

@@ -1,9 +1,7 @@
 """The trainer of fog learning: a leaf of the tree of clusters, which trains on one node's data.
 
-That data is the trainer's *slot*, a numbered part of the job's training rows (examples). Its parent, the cluster's
-*head*, opens each round with a *call* that carries the weights. The trainer is a pure state machine: it receives events
-and returns commands, such as running an *op* (a named tensor computation, whose result comes back under the op's tag).
-Weights are passed as refs, which are references to stored values. `method.py` describes the protocol and its ops.
+Its parent, the cluster's *head*, opens each round with a *call* that carries the weights. `method.py` describes the
+protocol and its ops.
 """
 
 from __future__ import annotations
@@ -113,7 +111,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
     """The state of compression, which is a part of `channel`."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
-    """What a Learner (the user's training code) keeps on this node from round to round."""
+    """What a Learner keeps on this node from round to round."""
     evaluation_metrics: Metrics | UnsetType = field(default=UNSET, name="scores")
     """The evaluation of the weights of `current_call` on the held-out rows."""
 

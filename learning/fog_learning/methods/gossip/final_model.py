@@ -2,9 +2,8 @@
 
 This runs in the *observer*, the task that records the job's progress without training. It asks a few peers at a time,
 in a fixed order, and adds their models in that order. It therefore holds only a few models however many peers there
-are, and the rounding of the sum does not depend on the network. The arithmetic is done by *ops*, named tensor
-computations that the observer requests with a `RunOp` command, and a `Ref` refers to a stored model. None of this is
-checkpointed. The peers keep their models, and a restored observer collects them again.
+are, and the rounding of the sum does not depend on the network. None of this is checkpointed. The peers keep their
+models, and a restored observer collects them again.
 """
 
 from __future__ import annotations

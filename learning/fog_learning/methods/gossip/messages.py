@@ -1,10 +1,10 @@
 """The settings (the job file's `method` section) and the messages of gossip, which is decentralised SGD.
 
-In each round, every peer trains on its *slot* (its numbered part of the data) and then does an *exchange*: for a few
-iterations (`turns`), it sends its neighbours its current model, called its *share*, and averages. An *observer* task
-records the progress. It measures how far the models differ from their *sketches*, which are small random projections.
-The *membership* is the set of live peers and the dead links between them. Whenever it changes, all peers *sync*, that
-is, they agree on the round from which to continue. `method.py` has the details.
+In each round, every peer trains on its *slot* and then does an *exchange*: for a few iterations (`turns`), it sends its
+neighbours its current model, called its *share*, and averages. An *observer* task records the progress. It measures how
+far the models differ from their *sketches*, which are small random projections. The *membership* is the set of live
+peers and the dead links between them. Whenever it changes, all peers *sync*, that is, they agree on the round from
+which to continue. `method.py` has the details.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus(graph="ring", turns=1)
-    """The `graph` that links the peers within each site (local network), and the number of `turns` in an exchange. One
-    turn gives decentralised SGD. Neighbouring sites are linked by one pair of peers. This method does not accept the
-    keys that adapt the number of turns: `shrink`, `max_error` and `max_turns`.
+    """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives
+    decentralised SGD. Neighbouring sites are linked by one pair of peers. This method does not accept the keys that
+    adapt the number of turns: `shrink`, `max_error` and `max_turns`.
     """
     tracking: bool = False
     """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its

@@ -1,15 +1,12 @@
 """Decentralised SGD without a server (Lian et al. 2017, and Hosseinalipour et al. 2020).
 
-This module checks the settings of a job with the method `gossip` (`Plan` is the job file's `method` section), and
-builds the state machine of each task, which is one instance of a role on a node. `METHOD` tells the framework the
-method's roles, messages and ops (named tensor computations).
+This module checks the settings of a job with the method `gossip`, and builds the state machine of each task.
 
-Every peer has its own model. It trains on its slot (its numbered part of the data), and then averages with its
-neighbours for a few iterations, which the settings call `turns`. Neighbours are chosen inside a site (a local network),
-and adjacent sites are linked by one pair of peers (`graphs.multi_site_graph`). The observer does not take part in
-training. It records each round's metrics, and now and then asks one peer for its model to evaluate it. The result is
-the mean of the peers' last models, weighted by their examples (`final_model.py`), and the last round's evaluation is
-that of the result.
+Every peer has its own model. It trains on its slot, and then averages with its neighbours for a few iterations, which
+the settings call `turns`. Neighbours are chosen inside a site, and adjacent sites are linked by one pair of peers
+(`graphs.multi_site_graph`). The observer does not take part in training. It records each round's metrics, and now and
+then asks one peer for its model to evaluate it. The result is the mean of the peers' last models, weighted by their
+examples (`final_model.py`), and the last round's evaluation is that of the result.
 
 **Membership.** A membership is the set of live peer instances together with the dead links between them. If a neighbour
 is silent for `stall_s`, a peer broadcasts that to all peers. If the neighbour sent its share (its model for this

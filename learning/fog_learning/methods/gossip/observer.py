@@ -1,10 +1,8 @@
 """The observer of gossip (decentralised SGD), which records the rounds, evaluates models, and builds the job's result.
 
-The peers train and average among themselves, each on its *slot* (a numbered part of the data), and report every round
-to the observer. A report may include a *sketch*, a small random projection of the peer's model. From the sketches the
-observer estimates the *consensus error*, the largest distance of a model from the mean. The observer is a pure state
-machine: it receives events and returns commands, such as running an *op* (a named tensor computation, whose result
-comes back under the op's tag). Models are passed as refs, which are references to stored values.
+The peers train and average among themselves, each on its *slot*, and report every round to the observer. A report may
+include a *sketch*, a small random projection of the peer's model. From the sketches the observer estimates the
+*consensus error*, the largest distance of a model from the mean.
 """
 
 from __future__ import annotations

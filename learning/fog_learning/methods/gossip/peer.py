@@ -1,10 +1,8 @@
 """A peer of gossip (decentralised SGD), which trains on its own data and averages its model with its neighbours'.
 
-Its data is its *slot*, a numbered part of the job's training examples. The averaging of one round is an *exchange* of a
-few iterations. Afterwards the peer reports to the *observer*, the task that records the job's progress, and may attach
-a *sketch* (a small random projection of its model). The peer is a pure state machine: it receives events and returns
-commands, such as running an *op* (a named tensor computation, whose result comes back under the op's tag). Weights are
-passed as refs, which are references to stored values. `method.py` describes the protocol and its mathematics.
+The averaging of one round is an *exchange* of a few iterations. Afterwards the peer reports to the *observer*, the task
+that records the job's progress, and may attach a *sketch* (a small random projection of its model). `method.py`
+describes the protocol and its mathematics.
 """
 
 from __future__ import annotations
@@ -195,7 +193,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     initial_digest: int = field(default=0, name="first")
     """With compression, the digest of the initial weights. It is 0 once an exchange has changed them."""
     metrics: Metrics | UnsetType = UNSET
-    """The `train_NAME` metrics that a Learner (the user's training code) reported in the last training."""
+    """The `train_NAME` metrics that a Learner reported in the last training."""
     learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
     """What a Learner keeps on this node from round to round. Ops take it as their input `own`."""
     skipped_rounds: int = field(default=0, name="skipped")

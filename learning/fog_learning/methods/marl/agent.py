@@ -1,11 +1,10 @@
 """An agent of multi-agent Q-learning: it acts, keeps a replay buffer, and trains its own network.
 
-The agent is a state machine that turns events into commands. It talks to two other participants of the job: the mixer
-drives the rounds and combines the agents' Q-values, and the world runs the environment (protocol:
+The agent talks to two other tasks: the mixer drives the rounds and combines the agents' Q-values, and the world runs
+the environment (protocol:
 `fog_learning.methods.marl.mixer`). An attempt is one try at a round, which is repeated after a failure. With the job's
 setting `meta`, rounds are grouped into trials, the inner loops of meta-learning.
 
-The agent holds only refs (references) to tensors, and asks the runtime to run ops (named computations) on them.
 `recall` loads the replay buffer, and `remember` appends a round to it. `estimate` computes Q-values for the mixer,
 `learn` applies the mixer's gradients, and `learn_alone` takes all of a round's optimiser steps without the mixer.
 `own_start` loads named initial weights, and `move_start` is the outer step of meta-learning. Ops call the round's

@@ -2,11 +2,9 @@
 
 They pass between the job's tasks, its participants: the mixer drives the rounds and combines Q-values, the agents learn
 and act, and the world runs the environment. A round that a failure interrupts is tried again. A message names its
-attempt at the round and counts once within it, and messages of another attempt are ignored. Tags and `name=` arguments
-are the names on the wire.
+attempt at the round and counts once within it, and messages of another attempt are ignored.
 
-A `Ref` is a reference to tensors, and a `Handle` is one to a value in this process, where ops (named tensor
-computations) change it. A handle whose name starts with `~` stays out of checkpoints.
+A handle whose name starts with `~` stays out of checkpoints.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ With `meta` (meta-learning), the rounds are grouped into trials. Each trial lear
 the environment `uav` (drones that serve them).
 
 This file checks a job's `method` section (the `plan`) and builds each role's state machine. `mixer.py` describes the
-protocol, and the ops (named tensor computations) are in `ops/`.
+protocol, and the ops are in `ops/`.
 """
 
 from __future__ import annotations

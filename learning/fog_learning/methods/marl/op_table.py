@@ -1,4 +1,4 @@
-"""Registers the ops (named tensor computations, see `ops/`) of multi-agent Q-learning.
+"""Registers the ops (see `ops/`) of multi-agent Q-learning.
 
 Each entry gives the op's function, its label in telemetry (`family`), and for the simulator and placement an estimate
 of its FLOPs. `workload.forward` and `workload.batch` are the FLOPs of a forward pass of one observation and of one

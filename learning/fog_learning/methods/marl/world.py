@@ -1,12 +1,11 @@
-"""The world of multi-agent Q-learning: the task (participant of the job) that steps the environment.
+"""The world of multi-agent Q-learning: the task that steps the environment.
 
 The agents supply the actions, and each is known by its slot, its number in the team. The mixer is the task that drives
 the rounds, and makes a new attempt at a round after a failure. `fog_learning.methods.marl.mixer` describes the
 protocol.
 
-The world is a state machine that turns events into commands. The environment itself runs in ops, named computations
-that the world asks its worker for. It saves no checkpoints, because its episodes depend only on the job's seed, the
-round and the actions.
+The world is a state machine that turns events into commands. The environment itself runs in ops. It saves no
+checkpoints, because its episodes depend only on the job's seed, the round and the actions.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """The state machines of the server and the trainers in network-aware learning (Tu et al. 2020).
 
-It is federated averaging in which training examples (rows) move between trainers. The machines extend those of the star
-protocol, in which the server opens each round by sending every trainer a call, a message with the model. A trainer is
-known by its slot, the number of its part of the data. It borrows rows when it trains on those of another node. Its
-generation rises each time that the server declares it lost, and the owners then take back the rows that it has not
-processed. `fog_learning.protocols.offload.movement.row_queue` describes how the rows move.
-
-The machines hold only refs (references) to tensors, and ask their worker to run ops, named tensor computations, on
-them.
+It is federated averaging in which training examples move between trainers. The machines extend those of the star
+protocol, in which the server opens each round by sending every trainer a call, a message with the model. It borrows
+rows when it trains on those of another node. Its generation rises each time that the server declares it lost, and the
+owners then take back the rows that it has not processed. `fog_learning.protocols.offload.movement.row_queue` describes
+how the rows move.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """Defines the method `network_aware` (Tu et al. 2020): federated averaging that moves examples to cheaper nodes.
 
-The examples (rows) arrive during the job, and a round is divided into time intervals. A planner, one more participant
-beside the server and the trainers, may decide on which node each example is processed. The rounds follow
+The examples arrive during the job, and a round is divided into time intervals. A planner, one more participant beside
+the server and the trainers, may decide on which node each example is processed. The rounds follow
 `fog_learning.protocols.star`, the protocol of one server with many trainers, and the rows move as
 `fog_learning.protocols.offload.movement.row_queue` describes.
 
 This file checks a job's `method` section (the `Plan`), builds each role's state machine, and lists the messages and the
-ops (named tensor computations). The setting `theorem3` is the rule of the paper's Theorem 3: each example takes its
-cheapest option, whatever the capacities of nodes and links.
+ops. The setting `theorem3` is the rule of the paper's Theorem 3: each example takes its cheapest option, whatever the
+capacities of nodes and links.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The local training of Per-FedAvg, which makes a model good after one further gradient step on a node's data.
 
-It follows Fallah et al. 2020, Algorithm 1, with the two approximations of section 5. `train_meta` is an *op*: a tensor
-computation that a trainer requests by name, and that gets the model and the data from a backend. The trainer's *slot*
-is its numbered part of the training data.
+It follows Fallah et al. 2020, Algorithm 1, with the two approximations of section 5. `train_meta` is an op.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The queue of inference requests that wait on a serving node, and how batches are formed from it.
 
-A request has one or more *rows* (examples), and is bound to one loaded version of the model. It comes either from the
-node's own HTTP server or through the MQTT broker.
+A request has one or more *rows*, and is bound to one loaded version of the model. It comes either from the node's own
+HTTP server or through the MQTT broker.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Caller(Struct, frozen=True, gc=False):
 
 
 class AdmittedRequest(Struct, gc=False):
-    """A request that has passed validation against its version's signature (the model's inputs and outputs).
+    """A request that has passed validation against its version's signature.
 
     Its times are in seconds, on the clock that the runtime keeps for the serving job.
     """

@@ -2,11 +2,10 @@
 
 A split model is a sequence of *blocks* (groups of layers). A *span* of consecutive blocks is loaded as one inference
 session. Each block is also timed on its own, so that the coordinator can choose where to cut the model. A *release*
-describes one model version, and its `export` holds the ONNX files. A *row* is one input example.
+describes one model version, and its `export` holds the ONNX files.
 
-The loader does no I/O. It returns *ops*, named computations that the job's process on this node runs, and is told when
-each has ended. It runs one op at a time, concurrently with inference. An op's param `flops` only declares its estimated
-cost, and does not change what it computes.
+The loader does no I/O. It runs one op at a time, concurrently with inference. An op's param `flops` only declares its
+estimated cost, and does not change what it computes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The entry task, which receives and answers the inference requests of one serving node.
 
-The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named computation,
-whose result comes back under the op's tag). A request has one or more *rows* (examples). A *release* describes one
-model version: its `export` has the ONNX files, and the signature of their inputs and outputs.
+A *release* describes one model version: its `export` has the ONNX files, and the signature of their inputs and outputs.
 
 During a rollout of a new version, a node has an *active* model version and a *standby* one. To *shadow* a request is to
 run a copy of it through both in the background, and to compare their outputs and latencies.

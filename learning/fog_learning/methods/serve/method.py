@@ -1,11 +1,11 @@
 """Defines the job type `serve`, in which nodes answer requests with a registered model until the job is stopped.
 
 Each chosen node runs an *entry* task, which receives the requests. If the model is *cut* into blocks (groups of
-layers), *helper* tasks on other nodes compute the later blocks. Their role (kind of task) is named "segment". Otherwise
-an entry talks to no other task. No task writes checkpoints.
+layers), *helper* tasks on other nodes compute the later blocks. Their role is named "segment". Otherwise an entry talks
+to no other task. No task writes checkpoints.
 
-This module checks the job's settings (`Plan`, the job file's `method` section) and builds each task's state machine.
-The messages and ops (named computations) are defined in fog_learning.serving.inference. See ADR 29, ADR 32 and ADR 33.
+This module checks the job's settings and builds each task's state machine. The messages and ops are defined in
+fog_learning.serving.inference. See ADR 29, ADR 32 and ADR 33.
 """
 
 from __future__ import annotations

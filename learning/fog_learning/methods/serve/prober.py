@@ -1,8 +1,7 @@
 """Measures network links for a served model that is split across nodes, so that the coordinator can choose the cut.
 
-Each task (the share of a job that runs on one node) that computes a part of the model has a prober. It measures the
-links to the *helpers*, the tasks on other nodes that can compute later layers, one link at a time. It does no I/O, but
-returns the messages to send.
+Each task that computes a part of the model has a prober. It measures the links to the *helpers*, the tasks on other
+nodes that can compute later layers, one link at a time. It does no I/O, but returns the messages to send.
 
 A sample consists of two pings. An empty LinkPing measures the round-trip time. After its LinkPong, a long LinkPing with
 padding measures the bandwidth towards the helper. They are not sent together, because the long one would delay the

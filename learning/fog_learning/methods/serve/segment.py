@@ -4,9 +4,7 @@ An *entry* task on another node receives the requests and computes the model's f
 of tasks that its *rows* (one example's activations each) then pass through, as chosen by the coordinator. The model's
 outputs are called *scores*. A *release* describes one model version, and its `export` holds the ONNX files.
 
-The helper is a pure state machine: it receives events and returns commands, such as running an *op* (a named
-computation). The op `advance` runs rows through the loaded blocks. The job's placement calls helpers "segment" tasks
-(ADR 33).
+The op `advance` runs rows through the loaded blocks. The job's placement calls helpers "segment" tasks (ADR 33).
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ blocks and return the *scores*, the model's outputs. A *route* is a chain whose 
 
 A helper that runs the whole model may be sent a request as it is, in place of rows (ADR 106).
 
-The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named
-computation). The ops `begin`, `advance` and `finish` take a batch along a chain, and `infer` through the full model.
+The ops `begin`, `advance` and `finish` take a batch along a chain, and `infer` through the full model.
 """
 
 from __future__ import annotations

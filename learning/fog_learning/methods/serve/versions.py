@@ -2,8 +2,7 @@
 
 The coordinator sends a *deployment*, which names the active version and, during a rollout, a standby version. A
 *release* describes one version. Its `export` lists the ONNX files, of which `whole` is that of the unsplit model, and
-`is_stored` says whether the node has downloaded them. An *attempt* is the number of one try at a rollout. A *row* is
-one input example, and a `Ref` refers to a loaded inference session.
+`is_stored` says whether the node has downloaded them. An *attempt* is the number of one try at a rollout.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ has of each example. The junction joins the branches' outputs, and a segment run
 the number of rounds before it. After a failure the junction holds a roll call, in which all tasks go back to one label.
 `fog_learning.methods.vertical.junction` describes the protocol.
 
-An op's result comes back under the tag that it was given. The last argument of `RunOp` names the handles that receive
-outputs. Features and gradients are sent with `once`, which means that their bytes are neither hashed nor stored.
+The last argument of `RunOp` names the handles that receive outputs. Features and gradients are sent with `once`, which
+means that their bytes are neither hashed nor stored.
 """
 
 from __future__ import annotations

@@ -6,9 +6,8 @@ to one checkpoint. A checkpoint's label is the number of rounds before it.
 
 Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
 that outdated ones can be ignored. Steps count from 1, and share the bounded integer type `Round` with rounds.
-`member_index` is the number of a source (its slot) or of a segment. A `Ref` is a reference to tensors that travel with
-the message. `anchors` are those that the receiver's next checkpoint names. Tags and `name=` arguments are the
-names on the wire.
+`member_index` is the number of a source (its slot) or of a segment. `anchors` are those that the receiver's next
+checkpoint names.
 """
 
 from __future__ import annotations

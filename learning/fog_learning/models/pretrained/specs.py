@@ -4,7 +4,7 @@ The model is a pretrained network, the base, with a new linear head, and it has 
 trains only a linear model, whose inputs are the features of the base. All other jobs, and any model that is loaded or
 exported, use the full network, which takes pixels or token ids. The head's tensors have the same names in both.
 
-A `section` is the job's `model` section. Its `pinned.width` is the number of features that the base produces.
+The `model` section's `pinned.width` is the number of features that the base produces.
 """
 
 from __future__ import annotations

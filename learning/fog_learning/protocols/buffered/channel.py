@@ -1,12 +1,11 @@
 """Decide how models and updates travel in asynchronous federated learning (FedBuff): in full, or compressed.
 
 The server and each trainer hold one end of a *channel*, so that their own logic is the same in both cases. The
-docstrings of the plain classes describe the interface. Nothing here does I/O. Methods return ops (`RunOp`, a request
-for a named tensor computation), and tensors appear only as references (`Ref`).
+docstrings of the plain classes describe the interface. Nothing here does I/O.
 
-A trainer is identified by its *slot*, the number of its part of the data. A *call* is the server's message that asks it
-for the update of its next *local round*, which each trainer counts separately. With compression, a model is identified
-by its digest, and a *receipt* tells a trainer which of its updates were aggregated, for its error feedback.
+A *call* is the server's message that asks it for the update of its next *local round*, which each trainer counts
+separately. With compression, a model is identified by its digest, and a *receipt* tells a trainer which of its updates
+were aggregated, for its error feedback.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class PlainBufferServerChannel(PlainServerChannel):
     def order_commands(self, commands: list[Command]) -> list[Command]:
         """Order the server's commands for one event so that no model gets into its checkpoint's replica.
 
-        A replica is a copy of the checkpoint on another node. With compression, it leaves out the models.
+        With compression, it leaves out the models.
         """
         return commands
 

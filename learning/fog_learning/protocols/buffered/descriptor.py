@@ -1,15 +1,14 @@
 """Give a federated averaging method an asynchronous variant (FedBuff, Nguyen et al. 2022).
 
-A method's descriptor (`Method`) lists its roles, such as server and trainer, their messages, and their ops, which are
-the tensor computations that the roles' state machines request by name. This module derives the asynchronous descriptor
-from that of a star method, which has one server and synchronous rounds.
+A method's descriptor (`Method`) lists its roles, their messages and their ops. This module derives the asynchronous
+descriptor from that of a star method, which has one server and synchronous rounds.
 
 An asynchronous round closes as soon as any nodes have sent `rounds.buffer` updates. The server *calls* each trainer for
 one *local round* at a time, by sending its newest model. The trainer answers with the change that its training made. A
 round takes the first updates in the buffer, and adds server_lr · Σ n (1 + s)^-½ change / Σ n to the model. Here n is an
 update's number of examples, and s is the number of rounds that have closed since its *base*, the model that it began
 from. The trainers of these updates are called again only after the round's checkpoint, so a round never holds two
-updates from one slot (one trainer's numbered part of the data).
+updates from one slot.
 
 An update is identified by its slot and local round. It counts if that local round is open and its base is one that the
 server sent for it. Its arrival ends the local round, whether it is counted or refused. If either side restarts, the

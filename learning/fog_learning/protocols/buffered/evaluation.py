@@ -4,12 +4,11 @@ The trainers never hold the same model, so the server sends the model of an eval
 (a *call*), and pools their answers. No round waits for that. With compression, the model is evaluated as trainers
 reconstruct it, and is sent as the changes since the previous evaluation.
 
-A trainer has a slot, the number of its part of the data, and a task name, to which messages are addressed. It evaluates
-with the personalised state that it has when the call arrives. If the job has `adaptation`, the last evaluation also
-scores the model after a few steps of local fine-tuning, and includes the slots that were held out from training.
+A trainer evaluates with the personalised state that it has when the call arrives. If the job has `adaptation`, the last
+evaluation also scores the model after a few steps of local fine-tuning, and includes the slots that were held out from
+training.
 
-The classes are parts of state machines. They do no I/O, but return commands such as `Send` and `RunOp`, which runs an
-op (a named tensor computation). An op's outcome comes back as an event with the op's tag. A `Ref` refers to tensors.
+The classes are parts of state machines.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A *local round* ("turn" on the wire) is one training of one trainer, and each trainer counts its own. The server opens
 it with a *call*. Its *base* is the server's model from which it begins. An update *counts* if the server aggregates it.
-Tensors travel apart from the messages, which hold references (`Ref`) to them. `descriptor.py` describes the protocol.
+`descriptor.py` describes the protocol.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Client sampling in asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
 Here the job's `participation` is the number of nodes that train at the same time, which FedBuff calls the concurrency.
-A node is identified by its slot, the number of its part of the training data.
 """
 
 from __future__ import annotations

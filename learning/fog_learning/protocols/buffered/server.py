@@ -1,12 +1,9 @@
 """The server of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-The server is a state machine without I/O, which takes events and returns commands. One such command runs an *op*, a
-named tensor computation, whose outcome comes back as an event with the op's tag. Tensors appear only as references
-(`Ref`). In ops and round records, the field `numbers` holds the params or the metrics.
+In ops and round records, the field `numbers` holds the params or the metrics.
 
-A trainer has a *slot*, the number of its part of the data, and a *task* name, to which messages are addressed. A *local
-round* is one training of one slot, and its *base* is the model from which it begins. To *call* or *invite* a trainer is
-to send it a base and ask for an update. `descriptor.py` describes the protocol and its ops.
+A *local round* is one training of one slot, and its *base* is the model from which it begins. To *call* or *invite* a
+trainer is to send it a base and ask for an update. `descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -282,8 +279,7 @@ class BufferServer(ServerWithChannel):
     - No update counts that is staler than `rounds.max_staleness`.
 
     After a crash the server resumes from a checkpoint, checks the `unchecked` updates again, and repeats its calls,
-    since later messages may be lost. With compression a replica (a checkpoint's copy on another node) holds no weights,
-    and the channel first rebuilds them.
+    since later messages may be lost. With compression a replica holds no weights, and the channel first rebuilds them.
     """
 
     settings: Asynchrony

@@ -1,9 +1,7 @@
 """The trainer (client) of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-The trainer is a state machine without I/O, which takes events and returns commands. One such command runs an *op*, a
-named tensor computation, whose outcome comes back as an event with the op's tag. Tensors appear only as references
-(`Ref`), and a field `numbers` holds an op's params or metrics. The trainer's `channel` decides whether models and
-updates travel in full or compressed. `descriptor.py` describes the protocol and its ops.
+A field `numbers` holds an op's params or metrics. The trainer's `channel` decides whether models and updates travel in
+full or compressed. `descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations

@@ -109,8 +109,8 @@ def make_graph(
 def multi_site_graph(sites: Sequence[str], make_site_graph: Callable[[int], Graph]) -> Graph:
     """Return a graph with `make_site_graph(node_count)` inside each site, and one link between adjacent sites.
 
-    `sites` names the site (the local network) of each node. The sites form a ring in the order of their names. Links
-    inside a site are cheap, whereas a link between sites crosses the uplinks of both.
+    `sites` names the site of each node. The sites form a ring in the order of their names. Links inside a site are
+    cheap, whereas a link between sites crosses the uplinks of both.
     """
     members = {site: [node for node, node_site in enumerate(sites) if node_site == site] for site in sorted(set(sites))}
     edges: set[tuple[int, int]] = set()

@@ -11,8 +11,7 @@ the sum over all nodes.
 An *epoch* fixes the members, links, mixing weights W and number of iterations. If a member or a link changes, a new
 epoch starts from the same inputs and the old values are forgotten, so that no data is lost or counted twice.
 
-The code does no I/O and returns commands. It holds tensors as references (`Ref`), and works on them through these ops,
-named computations whose results come back with the tag of the request:
+The code does no I/O and returns commands. It works on tensors through these ops:
 
 | op     | inputs                      | params                            | outputs     | metrics              |
 |--------|-----------------------------|-----------------------------------|-------------|----------------------|

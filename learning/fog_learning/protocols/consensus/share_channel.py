@@ -1,8 +1,8 @@
 """How neighbours exchange their values (*shares*) in a consensus: uncompressed, or compressed by CHOCO-Gossip.
 
 In an average consensus, nodes approach the mean of their models x_i by repeatedly mixing them with their neighbours'. A
-channel decides what is sent. It holds only refs (references) to tensors, and returns requests to run ops (named tensor
-computations): one that makes the node's first share (`pair`), and one for each iteration (`mix`).
+channel decides what is sent. It holds only refs to tensors, and returns requests to run ops: one that makes the node's
+first share (`pair`), and one for each iteration (`mix`).
 
 CHOCO-Gossip (Koloskova, Stich and Jaggi 2019) is used in the form that keeps three vectors. A node's *public copy* x̂_i
 is the sum of all changes q_i that it has sent. With the compressor C and the mixing weights W, one iteration is

@@ -1,8 +1,7 @@
 """The evaluator, which evaluates the model on a node with data (`evaluation.by: data_node`).
 
-It works for the root, the participant that closes a job's rounds, such as the server of federated averaging. A training
-method whose root can delegate evaluation adds `role(...)` and `MESSAGES` to the roles (kinds of participant) and
-messages that it declares.
+It works for the root. A training method whose root can delegate evaluation adds `role(...)` and `MESSAGES` to the roles
+and messages that it declares.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest
 
 
 class Evaluator(Machine):
-    """A state machine that runs the op (named tensor computation) `evaluate` on each model that the root sends.
+    """A state machine that runs the op `evaluate` on each model that the root sends.
 
     The op's tag, which comes back with its outcome, holds the sender and the request's ID: the version of the job's
     placement on nodes (`view`) and the root's number for the request (`count`). So the evaluator keeps no state. It can

@@ -1,11 +1,10 @@
 """The root's side of federated evaluation outside the training rounds (`evaluation.where: federated`).
 
-The root is the participant that closes a job's rounds. It sends a model to its peers, the participants with data, and
-each evaluates it on its held-out rows. The root does not keep the model, so that its checkpoints stay small. A peer
-that leaves or does not answer is left out. Only for the job's final model does the root wait briefly for a peer that
-has left.
+It sends a model to its peers, the participants with data, and each evaluates it on its held-out rows. The root does not
+keep the model, so that its checkpoints stay small. A peer that leaves or does not answer is left out. Only for the
+job's final model does the root wait briefly for a peer that has left.
 
-Nothing here does I/O. Methods return the messages to send as commands, and a `Ref` is a reference to tensors.
+Nothing here does I/O. Methods return the messages to send as commands.
 """
 
 from __future__ import annotations

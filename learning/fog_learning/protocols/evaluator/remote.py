@@ -1,9 +1,5 @@
 """Delegate a job's evaluation from its root to a node with data (`evaluation.by: data_node`).
 
-The root is the task (participant of the job) that closes rounds, such as the server of federated averaging. It is a
-state machine, whose `step` takes an event and returns commands. One such command runs an op, a named tensor computation
-on inputs that are given as references (`Ref`).
-
 The root's `evaluate` ops are intercepted and sent to the evaluator task, and each answer is handed back as if the op
 had completed locally. Training never waits for the evaluator, and the evaluator cannot fail the job. A round stays
 unevaluated if its evaluation fails, is implausible or takes too long.
@@ -46,8 +42,7 @@ EVALUATOR: Final = "rater"
 RequestId = tuple[NonNegativeInt, NonNegativeInt]
 """The root's view and the number of the request.
 
-The view is a number that rises whenever the job's tasks are placed on nodes anew. A round that is closed again after a
-rollback has other weights, and gets another ID.
+A round that is closed again after a rollback has other weights, and gets another ID.
 """
 
 

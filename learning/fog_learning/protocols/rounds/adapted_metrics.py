@@ -1,8 +1,7 @@
 """Evaluation of a job with `adaptation`, in which each node fine-tunes the final model before it evaluates it.
 
-A node does so once for each number of fine-tuning steps in the job, and the results become metrics of the last round. A
-node is identified by its *slot*, the number of its part of the data. The first `adaptation.held_out` slots never train,
-and so show how well the model adapts to a new node.
+A node does so once for each number of fine-tuning steps in the job, and the results become metrics of the last round.
+The first `adaptation.held_out` slots never train, and so show how well the model adapts to a new node.
 """
 
 from __future__ import annotations

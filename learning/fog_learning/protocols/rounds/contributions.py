@@ -1,9 +1,8 @@
 """Estimates how much each node's data contributes to the model, for jobs with the section `contributions`.
 
-This part runs in the server that closes rounds. It requests the op (a named tensor computation) `value_updates`, which
-values a round's updates by their Shapley values (Wang et al. 2020) or by leaving each one out. It then turns those
-values into a *gain* for each slot, that is, for each node's numbered part of the data. A gain is the slot's part of the
-round's improvement.
+This part runs in the server that closes rounds. It requests the op `value_updates`, which values a round's updates by
+their Shapley values (Wang et al. 2020) or by leaving each one out. It then turns those values into a *gain* for each
+slot. A gain is the slot's part of the round's improvement.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class ContributionEstimator(Struct):
     aggregation: Aggregation = field(name="rules")
     """The rule by which the server combines updates."""
     rows: list[dict[int, int]] = field(default_factory=list)
-    """For each update that is being valued, its number of examples (rows) by slot."""
+    """For each update that is being valued, its number of examples by slot."""
     op_metrics: Metrics = field(default_factory=dict, name="values")
     """The result of the op, with the value of update i as `value{i}`."""
 

@@ -1,13 +1,11 @@
 """Lets a job's server, here called the root, get the initial weights from a trainer when it cannot create them itself.
 
-That is the case if the root does not run the job's Learner (the user's training code). Root and trainers are tasks of
-the job: state machines whose `step` takes an event and returns commands. They compute through ops, named tensor
-computations whose results come back with the tag of the request. The root validates a trainer's weights by passing them
-to its own `init` op.
+That is the case if the root does not run the job's Learner. The root validates a trainer's weights by passing them to
+its own `init` op.
 
-It asks the trainer with the lowest slot (the number of its part of the data), so an undisturbed job always begins with
-the same weights. Neither side checkpoints any of this. A root that restarts before its first checkpoint asks again, and
-so does one whose trainer restarts before answering.
+It asks the trainer with the lowest slot, so an undisturbed job always begins with the same weights. Neither side
+checkpoints any of this. A root that restarts before its first checkpoint asks again, and so does one whose trainer
+restarts before answering.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ class RoundHooks(NamedTuple):
 
         Args:
             weights: A reference to the weights with which the round began.
-            updates: Each update's model, and its number of examples by slot (a node's numbered part of the data).
+            updates: Each update's model, and its number of examples by slot.
             examples: The weight of each update in the mean. By default it is the sum over its slots.
         """
         return self.contributions.begin(round_number, weights, updates, examples) if self.contributions else []

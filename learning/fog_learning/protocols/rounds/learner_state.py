@@ -1,12 +1,12 @@
 """A trainer's local state between rounds, with the history that is needed to repeat a round after a rollback.
 
-The state is whatever a Learner (the user's training code) keeps in `round.state`, or the personalised part of a model.
-This module serves asynchronous rounds, hierarchical averaging and gossip. Synchronous federated averaging has its own
-version, in `fog_learning.protocols.star.trainer`.
+The state is whatever a Learner keeps in `round.state`, or the personalised part of a model. This module serves
+asynchronous rounds, hierarchical averaging and gossip. Synchronous federated averaging has its own version, in
+`fog_learning.protocols.star.trainer`.
 
-The state is held as a `Ref`, a reference to tensors. The op (named tensor computation) `train` takes it as its input
-"own", and returns it under that name unless it is empty. A repeated training begins from the same state as the first
-time, and replaces itself and all later trainings. The state therefore reflects each round at most once.
+The op `train` takes it as its input "own", and returns it under that name unless it is empty. A repeated training
+begins from the same state as the first time, and replaces itself and all later trainings. The state therefore reflects
+each round at most once.
 """
 
 from __future__ import annotations

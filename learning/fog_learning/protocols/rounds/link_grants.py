@@ -1,9 +1,8 @@
 """Asks a shared radio link which trainers may transmit in a round, for jobs with `participation.grants` (ADR 47).
 
-The server asks by running the op (a named computation) `grant` with the params `round` and `slots`, where a slot is the
-number of one trainer. The answer names the slots that must stay silent, and those whose update will be *garbled*, which
-means that it fails the link's error check. An op can only return tensors and float metrics, so the answer is encoded as
-the metrics `silent{slot}` and `garbled{slot}`.
+The server asks by running the op `grant` with the params `round` and `slots`. The answer names the slots that must stay
+silent, and those whose update will be *garbled*, which means that it fails the link's error check. An op can only
+return tensors and float metrics, so the answer is encoded as the metrics `silent{slot}` and `garbled{slot}`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Records which peers' models an evaluation or a job's result came from, in methods such as gossip.
 
 In such a method each peer has its own model, and the result is a mean of those that could be collected. The records of
-rounds and results can only carry float metrics, so these facts are encoded as metrics. A peer is identified by its
-slot, the number of its part of the data.
+rounds and results can only carry float metrics, so these facts are encoded as metrics.
 """
 
 from __future__ import annotations

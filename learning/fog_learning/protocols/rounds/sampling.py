@@ -1,10 +1,9 @@
 """Client sampling, by which a server chooses the trainers of each round in a job with the section `participation`.
 
-A trainer is identified by its slot, the number of its part of the data. The job's sampling rule either ranks the slots,
-or draws them by importance and gives each a *gain*, a factor for its update. A round chooses among the trainers that
-are live when it opens. If none of the chosen ones can give an update, it doubles their number with the next in rank,
-and finally takes all, including those that join later. Sampling therefore never stalls or fails a round that would
-close without it.
+The job's sampling rule either ranks the slots, or draws them by importance and gives each a *gain*, a factor for its
+update. A round chooses among the trainers that are live when it opens. If none of the chosen ones can give an update,
+it doubles their number with the next in rank, and finally takes all, including those that join later. Sampling
+therefore never stalls or fails a round that would close without it.
 """
 
 from __future__ import annotations

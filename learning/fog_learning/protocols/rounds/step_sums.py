@@ -8,7 +8,7 @@ from fog_common.runtime.machine import RoundRecord
 
 
 class StepSums(Struct):
-    """Sums over the finished steps of the current round. Each `name=` is a field's key when it is serialised."""
+    """Sums over the finished steps of the current round."""
 
     weighted_loss: float = field(default=0.0, name="loss")
     """The sum of each step's loss times its examples."""

@@ -1,6 +1,6 @@
 """Counts the updates that an aggregating server has refused, and excludes nodes that send too many bad ones.
 
-Updates come from tasks, the named participants of a job, each of which runs on a node and may be moved to another.
+Updates come from tasks, each of which runs on a node and may be moved to another.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer.
-
-A `Machine` is the logic of one participant of a job. Its `step` takes an event and returns commands for the runtime.
-"""
+"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer."""
 
 from __future__ import annotations
 

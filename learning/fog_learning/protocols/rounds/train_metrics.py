@@ -1,7 +1,6 @@
 """Filters and averages training metrics on their way from the trainers to a round's record.
 
-These are `loss` and any metrics named `train_NAME`. A Learner (the user's training code) may add the latter, and may
-leave out the loss.
+These are `loss` and any metrics named `train_NAME`. A Learner may add the latter, and may leave out the loss.
 """
 
 from __future__ import annotations

@@ -1,13 +1,10 @@
 """Both ends of secure aggregation (Bonawitz et al. 2017), as parts of the state machines of a server and its trainers.
 
 The *head* is the server or cluster aggregator that learns the sum, and its *members* are the nodes whose updates go
-into it. A member has a task name, to which messages are sent, and a slot, the number of its part of the data. The
-surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its update is
-ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
+into it. The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its
+update is ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
 
-This module takes events and returns commands, without I/O. It holds tensors only as references (`Ref`), and leaves all
-arithmetic to ops, named computations whose results come back with the tag of the request. It never sees a member's
-secrets, which stay in `ops.member`.
+It never sees a member's secrets, which stay in `ops.member`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Adds secure aggregation to a learning method's descriptor, the `Method` record of its messages and ops.
 
-An op is a named tensor computation. With `answer_head`, a trainer answers the requests of the head, the server that
-learns the sum. With `add_masked` and `unmask`, the head sums the masked updates and removes the masks.
+With `answer_head`, a trainer answers the requests of the head, the server that learns the sum. With `add_masked` and
+`unmask`, the head sums the masked updates and removes the masks.
 
 Of an op's fields, `family` is its group in telemetry, and the "plain" `engine` runs it on NumPy arrays. `log` gives it
 durable local storage, and `secrets` gives it the node's keys.

@@ -1,8 +1,8 @@
 """The messages of one attempt at secure aggregation (Bonawitz et al. 2017).
 
 The *head* is the server or cluster aggregator that learns the sum of its *members'* updates. A member is identified by
-its slot, the number of its part of the data, and masks its update within a group of members. The head sends four
-requests in turn, and each member answers or declines:
+its slot, and masks its update within a group of members. The head sends four requests in turn, and each member answers
+or declines:
 
 1. KeyRequest is answered by KeyOffer, with two new X25519 keys that the node has signed.
 2. ShareRequest is answered by SealedShares, with Shamir shares of the member's mask key and seed. Each share is

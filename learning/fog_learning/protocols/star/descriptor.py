@@ -1,16 +1,16 @@
 """The protocol of the star, in which one server averages its trainers' models (FedAvg, McMahan et al. 2017).
 
-A learning method registers itself with a descriptor, a record of its roles (kinds of participant), messages,
-computations and checks. This module has the parts that all methods on a star share. A method's settings, the job's
-`method` section, are called its `plan`.
+A learning method registers itself with a descriptor, a record of its roles, messages, computations and checks. This
+module has the parts that all methods on a star share. A method's settings, the job's `method` section, are called its
+`plan`.
 
 `local_steps: 1` gives FedSGD, and `prox_mu` > 0 gives FedProx (Li et al. 2020). A `server_optimizer` of momentum, adam
 or yogi gives FedOpt (Reddi et al. 2021), which treats the difference between the mean and the old weights as a
-gradient. `layers` averages only the named blocks (top-level layers) of the model and leaves the others to each trainer,
-as generalised federated learning does (gFL, in Malandrino and Chiasserini 2021).
+gradient. `layers` averages only the named blocks of the model and leaves the others to each trainer, as generalised
+federated learning does (gFL, in Malandrino and Chiasserini 2021).
 
-The server and the trainers are state machines. They request tensor computations, called ops, by these names (see
-`fog_learning.core.op_table`). A question mark means optional.
+The server and the trainers are state machines. They request ops by these names (see `fog_learning.core.op_table`). A
+question mark means optional.
 
 | op             | inputs        | params                                     | outputs       | metrics                |
 |----------------|---------------|--------------------------------------------|---------------|------------------------|
@@ -19,11 +19,11 @@ The server and the trainers are state machines. They request tensor computations
 | evaluate_local | weights, own? | slot, layers                               |               | examples, loss, …      |
 | evaluate       | weights       | round                                      |               | examples, loss, …      |
 
-`weights` is a mapping of tensors, and `own` is the trainer's local state. `slot` is the number of the trainer's part of
-the data, and `gain` scales its update under importance sampling. `layers` is a comma-separated string, which is empty
-for all blocks. If it names some, `weights` holds only those and `own` holds the rest. Without `own`, the rest starts as
-`init` would create it for the full model. An evaluation also returns the metrics that go with the job's loss, such as
-accuracy, and `norm` is the norm of the update. `strategies.commands` lists the ops that aggregate the updates.
+`weights` is a mapping of tensors, and `own` is the trainer's local state. `gain` scales the trainer's update under
+importance sampling. `layers` is a comma-separated string, which is empty for all blocks. If it names some, `weights`
+holds only those and `own` holds the rest. Without `own`, the rest starts as `init` would create it for the full model.
+An evaluation also returns the metrics that go with the job's loss, such as accuracy, and `norm` is the norm of the
+update. `strategies.commands` lists the ops that aggregate the updates.
 
 With a Learner (user code), `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
 (`rounds.train_metrics`). A server that does not evaluate has no Learner, and gets `first`, the initial weights, from a

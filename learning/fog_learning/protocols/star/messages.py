@@ -1,9 +1,7 @@
 """The messages of federated averaging, between one server and its trainers.
 
-A *call* is the server's request to train or evaluate in one round. A trainer is identified by its *slot*, the number of
-its part of the data. Tensors appear as a `Ref`, a reference whose bytes the runtime transfers. The *coded* messages are
-used in jobs with compression, where each trainer rebuilds a *reference model* from compressed changes. Tags and `name=`
-strings are the names on the wire. `fog_learning.protocols.star.descriptor` describes the protocol.
+The *coded* messages are used in jobs with compression, where each trainer rebuilds a *reference model* from compressed
+changes. `fog_learning.protocols.star.descriptor` describes the protocol.
 """
 
 from __future__ import annotations

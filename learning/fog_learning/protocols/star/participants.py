@@ -1,8 +1,6 @@
 """The record that a federated-averaging server keeps of its trainers: which are live, and which take part in a round.
 
-A trainer has a task name, to which messages are sent, and a *slot*, the number of its part of the data. To *call* a
-trainer is to ask it for an update. The methods here send nothing themselves. They return commands, which the `Channel`
-builds in plain or compressed form.
+The methods here send nothing themselves. They return commands, which the `Channel` builds in plain or compressed form.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The coordinator chooses a job's nodes by these estimates. In the cost model of `fog_learning.core.costs.demands`, a job
 repeats a `cycle` of phases, and other work such as evaluation runs `beside` it. Here the cycle is one round: a phase of
 the trainers, then one of the server. A `Phase` gives the FLOPs, the number of dispatched computations, the bytes sent
-(as a broadcast with `cast`), and the checkpoints to wait for (`saves`). A block is a top-level layer of the model.
+(as a broadcast with `cast`), and the checkpoints to wait for (`saves`).
 """
 
 from __future__ import annotations

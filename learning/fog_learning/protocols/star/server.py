@@ -1,9 +1,6 @@
 """The server of synchronous federated averaging, which opens each round, collects its updates and aggregates them.
 
-The server and its trainers, which form a star, are the *tasks* of a job, and address each other by task name. A trainer
-also has a *slot*, the number of its part of the data. The server holds tensors only as references (`Ref`), and works on
-them through *ops*, named computations that it requests with `RunOp`. `fog_learning.protocols.star.descriptor` describes
-the protocol and its ops.
+`fog_learning.protocols.star.descriptor` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -76,10 +73,8 @@ MAX_ROUNDS_AHEAD: Final = 8
 class Server(ServerWithChannel):
     """Runs synchronous rounds: it calls the trainers, decides which updates count, and computes the next weights.
 
-    The server is a pure state machine, whose `step` takes an event and returns commands for the runtime. To *call* a
-    trainer is to send it the round's model and ask for an update. The `channel` decides how models and updates travel:
-    plain, compressed, or masked for secure aggregation. In the last case it *defers* updates, which stay on the
-    trainers until the round closes. The `hooks` run optional features.
+    The `channel` decides how models and updates travel: plain, compressed, or masked for secure aggregation. In the
+    last case it *defers* updates, which stay on the trainers until the round closes. The `hooks` run optional features.
 
     Phases:
 
@@ -102,9 +97,8 @@ class Server(ServerWithChannel):
     - The checkpoint that closes a round contains no partial sum of the next round.
 
     After a crash the runtime restores a checkpoint and repeats the commands that followed it, which calls the trainers
-    again. A replica (a checkpoint's copy on another node) may be older than the lost state, so updates can arrive for
-    rounds that are not open yet. They wait in `early_updates`. With compression a replica holds no weights, and the
-    channel rebuilds them.
+    again. A replica may be older than the lost state, so updates can arrive for rounds that are not open yet. They wait
+    in `early_updates`. With compression a replica holds no weights, and the channel rebuilds them.
 
     An op's result comes back with the tag of its request, which is mostly (kind, round, …). "added" adds one update,
     "mean" and "weights" aggregate, "rated" evaluates, and "valued" estimates each node's contribution. "granted" asks

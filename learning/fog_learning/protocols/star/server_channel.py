@@ -1,12 +1,9 @@
 """The server's end of a channel, the layer of federated averaging that sends models and receives updates.
 
 A channel is plain, compressed or secure. The server decides which trainers are called (asked for an update) and which
-updates count. The channel builds those calls, and sees every event first so that it can handle its own messages. A
-trainer has a task name, to which messages are sent, and a slot, the number of its part of the data.
+updates count. The channel builds those calls, and sees every event first so that it can handle its own messages.
 
-Like the server, a channel does no I/O. It takes events, and returns commands for the runtime to execute. It holds
-tensors as references (`Ref`), and works on them through ops, computations that it requests by name. The design is
-explained in architecture decision record (ADR) 82.
+Like the server, a channel does no I/O. The design is explained in architecture decision record (ADR) 82.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The updates and errors that a federated-averaging server has collected in the open round.
-
-A trainer is identified by its slot, the number of its part of the data. Tensors are held as references (`Ref` and
-`Handle`). The `name=` strings are the fields' names in checkpoints.
-"""
+"""The updates and errors that a federated-averaging server has collected in the open round."""
 
 from __future__ import annotations
 

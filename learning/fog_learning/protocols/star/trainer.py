@@ -1,8 +1,6 @@
 """The trainer of synchronous federated averaging, which trains on one node's data whenever the server asks.
 
-A trainer is identified by its *slot*, the number of its part of the data. It holds tensors only as references (`Ref`),
-and works on them through *ops*. These are named computations that it requests with `RunOp`, and whose results come back
-with the tag of the request. `fog_learning.protocols.star.descriptor` describes the protocol and its ops.
+`fog_learning.protocols.star.descriptor` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -107,12 +105,12 @@ def _is_call_to_train(event: Event) -> bool:
 
 
 class Trainer(TrainerWithChannel):
-    """Answers the server's calls. A *call* is a request to train or evaluate the weights of one round.
+    """Answers the server's calls.
 
-    The trainer is a pure state machine, whose `step` takes an event and returns commands. Its `channel` decides how
-    models and updates travel: plain, compressed, or masked for secure aggregation. It may keep a *local state* that it
-    never sends: model layers that are not averaged, a personalised model, or the `round.state` of a Learner (user
-    code). Ops take and return that state under the name "own". None stands for an empty state.
+    Its `channel` decides how models and updates travel: plain, compressed, or masked for secure aggregation. It may
+    keep a *local state* that it never sends: model layers that are not averaged, a personalised model, or the
+    `round.state` of a Learner (user code). Ops take and return that state under the name "own". None stands for an
+    empty state.
 
     Phases:
 

@@ -1,10 +1,9 @@
 """A trainer's end of a channel, the layer of federated averaging that receives models and sends updates (ADR 82).
 
-A channel is plain, compressed or secure. The trainer decides which call (the server's request for one round) it works
-on. The channel obtains that call's model, prepares the result for sending, and handles its own messages.
+A channel is plain, compressed or secure. The trainer decides which call it works on. The channel obtains that call's
+model, prepares the result for sending, and handles its own messages.
 
-Like the trainer's state machine, a channel does no I/O and only returns commands. It holds tensors as references
-(`Ref`), and works on them through ops, named computations whose results come back with the tag of the request.
+Like the trainer's state machine, a channel does no I/O and only returns commands.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Compresses the models and updates that travel inside one cluster of hierarchical averaging (ADR 41).
 
 The cluster's *head* opens a round by sending a Call, a request with the model, to each *member*. A member is a trainer,
-which has a slot (the number of its part of the data), or the head of a lower cluster, which has only a task id. The two
-channels here convert messages, so that the state machines of head and members keep working with plain Calls. Tensor
-work is done by ops, named computations whose results come back with the tag of the request.
+which has a slot, or the head of a lower cluster, which has only a task id. The two channels here convert messages, so
+that the state machines of head and members keep working with plain Calls.
 
 Only the root, the head at the top of the tree, encodes models. Its *reference model* is the model that every node can
 rebuild from the encoded changes. A head sends each Call as a CodedClusterCall that carries the root's changes

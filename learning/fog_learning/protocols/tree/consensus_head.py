@@ -5,8 +5,7 @@ fetches the result. Member i holds a value y_i, initially its model times its ex
 initially that count, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links
 (see `consensus/member.py`).
 
-The methods return commands and do no I/O. They request tensor work as ops, named computations whose params are in
-`RunOp.numbers` and whose results come back with the tag of the request. This op measures the error:
+The methods return commands and do no I/O. The params of their ops are in `RunOp.numbers`. This op measures the error:
 
 | op     | inputs             | params          | outputs | metrics |
 |--------|--------------------|-----------------|---------|---------|

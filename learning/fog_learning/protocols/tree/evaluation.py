@@ -1,8 +1,8 @@
 """Federated evaluation in hierarchical federated learning, where the nodes form a tree of clusters.
 
-Each trainer evaluates the model on the held-out examples of its slot (its numbered part of the data). Each head (the
-leader of a cluster) adds up its members' evaluations, so the root of the tree gets the same metrics as if every trainer
-reported to it directly. The primary metric, which is the job's most important one, is also kept for each slot.
+Each trainer evaluates the model on the held-out examples of its slot. Each head adds up its members' evaluations, so
+the root of the tree gets the same metrics as if every trainer reported to it directly. The primary metric, which is the
+job's most important one, is also kept for each slot.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from fog_learning.core.evaluation.noisy_accuracy import is_noisy
 from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
 
 EvaluationMode = Literal["first", "only"]
-"""How a call (the message with which a head opens a round) asks for an evaluation of the weights that it brings.
+"""How a call asks for an evaluation of the weights that it brings.
 
 With `first`, the trainers evaluate them and then train. With `only`, they are the job's result, and nobody trains.
 """

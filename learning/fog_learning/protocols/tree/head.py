@@ -1,18 +1,16 @@
 """The head (leader) of a cluster in hierarchical federated learning, which averages its members' models.
 
-The clusters form a tree. A member is a task (one participant of the job, running on a node): either a trainer, which
-holds one slot (a numbered part of the training data), or the head of a cluster further down. The head opens a round by
-sending each member a Call with the starting weights, which one member may relay to the others in its site (local
-network). Each member answers with its *input*: its trained weights, or the mean of its own cluster. In `vertical` mode
-the head receives the inputs and averages them. In `d2d` (device-to-device) mode the members run an average consensus
-among themselves, and the head fetches the result. Each attempt at that consensus is an *epoch*.
+The clusters form a tree. A member is a task: either a trainer, which holds one slot, or the head of a cluster further
+down. The head opens a round by sending each member a Call with the starting weights, which one member may relay to the
+others in its site. Each member answers with its *input*: its trained weights, or the mean of its own cluster. In
+`vertical` mode the head receives the inputs and averages them. In `d2d` (device-to-device) mode the members run an
+average consensus among themselves, and the head fetches the result. Each attempt at that consensus is an *epoch*.
 
 A task that restarts or moves becomes a new *instance*. A Call's *lineage* identifies the instances of all heads from
 the root down, and grows with each restart, so that answers to an earlier instance can be ignored.
 
-The head holds only refs (references) to tensors, and computes by returning commands that run ops (named tensor
-computations). An op's tag comes back with its result. `round_call.py` distributes the Call, `update_intake.py` checks
-and sums the updates, and `consensus_head.py` leads the consensus.
+`round_call.py` distributes the Call, `update_intake.py` checks and sums the updates, and `consensus_head.py` leads the
+consensus.
 """
 
 from __future__ import annotations
@@ -154,7 +152,7 @@ class ClusterHead(Struct):
     open_count: int = field(default=0, name="opening")
     """How many times a round has been opened. A round may be reopened while ops of the first attempt still run."""
     excluded_blocks: str = field(default="", name="without")
-    """The comma-separated names of the model blocks (top-level layers) that this round's updates leave out."""
+    """The comma-separated names of the model blocks that this round's updates leave out."""
     size_bytes: int = 0
     """The size of the weights, or 0 if it is not known yet."""
     called_members: tuple[str, ...] = field(default=(), name="called")

@@ -8,8 +8,7 @@ an *epoch*. At its end, each member sends the head a *sketch*, a short random pr
 head estimates the remaining error.
 
 A Call's *lineage* identifies the running processes of all heads from the root of the tree down, and grows when one of
-them restarts. The member holds only refs (references) to tensors, and computes by returning commands that run ops
-(named tensor computations). An op's tag comes back with its result.
+them restarts.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ class ClusterMember(Struct):
     consensus_settings: Consensus = field(name="consensus")
     head: str = ""
     parent_task: str = field(default="", name="above")
-    """The task (participant of the job) above this one in the tree, which alone may instruct it. If empty, any may."""
+    """The task above this one in the tree, which alone may instruct it. If empty, any may."""
     call: Call | None = None
     """The newest call, whose weights this member relays."""
     pending_relays: list[RelayRequest] = field(default_factory=list, name="passes")

@@ -10,9 +10,8 @@ inputs in one of two modes:
   by average consensus. Each attempt at it, with fixed members and links, is an *epoch*. The head then fetches the
   result from one of them, or a different slice of it from each.
 
-In both modes the head knows which slots (the trainers' numbered parts of the data) are in the result, and counts each
-once. A `Ref` is a reference to tensors, which travel beside the message. Tags and `name=` arguments are the names on
-the wire. An `ExpiringMessage` may be dropped from the sender's queue once there are newer ones of its type.
+In both modes the head knows which slots are in the result, and counts each once. An `ExpiringMessage` may be dropped
+from the sender's queue once there are newer ones of its type.
 """
 
 from __future__ import annotations
@@ -55,10 +54,9 @@ CONSENSUS_BOUND: Final = "consensus_bound"
 Lineage = NonNegativeInts
 """The (view, incarnation) of every head on the path from the root to the sender of a call, as one flat tuple.
 
-A view is a version number that rises when the job's tasks (its participants) are placed on nodes again. An incarnation
-rises when a task's process restarts. A restarted head therefore has a greater lineage. It may ask again for inputs that
-its earlier instance received, and it ignores answers to that instance. A root may append a third number, which rises
-when it repeats a round with more trainers or over a new tree.
+An incarnation rises when a task's process restarts. A restarted head therefore has a greater lineage. It may ask again
+for inputs that its earlier instance received, and it ignores answers to that instance. A root may append a third
+number, which rises when it repeats a round with more trainers or over a new tree.
 """
 
 
@@ -79,7 +77,7 @@ class Call(Struct, frozen=True, tag="Call"):
     this message is delivered once the weights have arrived from either.
     """
     is_full_model: bool = field(default=True, name="whole")
-    """Whether `weights` holds all blocks (top-level layers), or lacks those that stay on the trainers in this round."""
+    """Whether `weights` holds all blocks, or lacks those that stay on the trainers in this round."""
     base: Ref | None = None
     """A full model, for a member that lacks the blocks that `weights` leaves out."""
     lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(

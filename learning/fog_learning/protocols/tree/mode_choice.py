@@ -1,10 +1,9 @@
 """The cost model by which a job with `mode: auto` chooses how a cluster of nodes averages its members' models.
 
-In `vertical` mode every member sends its update to the head (the cluster's leader) over its uplink. In `d2d`
-(device-to-device) mode the members average among themselves by iterations of average consensus, which users know as
-"turns", and only the result crosses the uplink. That needs all members to be in one site (local network). The costs
-follow from link rates and energy per byte. Names end in their unit: `_s` is seconds, `_j` joules, and `_bytes_s` bytes
-per second.
+In `vertical` mode every member sends its update to the head over its uplink. In `d2d` (device-to-device) mode the
+members average among themselves by iterations of average consensus, which users know as "turns", and only the result
+crosses the uplink. That needs all members to be in one site. The costs follow from link rates and energy per byte.
+Names end in their unit: `_s` is seconds, `_j` joules, and `_bytes_s` bytes per second.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom.
 
 In hierarchical federated learning, the head (leader) of a cluster sends each member a Call with the round's starting
-weights. A member is a trainer, which holds one slot (a numbered part of the training data), or the head of a cluster
-further down the tree. To save uplink traffic, one member may relay the weights to the others in its site (local
-network). Members are named by the ids of their tasks, and `children` always holds the live ones. A `Ref` is a
-reference to tensors.
+weights. A member is a trainer, which holds one slot, or the head of a cluster further down the tree. To save uplink
+traffic, one member may relay the weights to the others in its site. Members are named by the ids of their tasks, and
+`children` always holds the live ones.
 """
 
 from __future__ import annotations
@@ -105,7 +104,7 @@ class CallState(Struct):
     """Identifies the running processes of all heads from the root down to this one. A restart makes it greater."""
     weights: Ref | None = None
     is_full_model: bool = field(default=True, name="whole")
-    """Whether `weights` holds all blocks (top-level layers) of the model."""
+    """Whether `weights` holds all blocks of the model."""
     base: Ref | None = None
     """A full model for members that lack the other blocks, or None if no member can lack them."""
     cohort: Cohort = Cohort()

@@ -56,7 +56,7 @@ class SecureHeadChannel(Struct):
         return not child.is_head
 
     def is_masked(self, slots: Slots) -> bool:
-        """Whether an answer that covers these slots (numbered parts of the data) is a trainer's.
+        """Whether an answer that covers these slots is a trainer's.
 
         A trainer has one slot, whereas the input of a head covers at least MIN_GROUP_SIZE.
         """

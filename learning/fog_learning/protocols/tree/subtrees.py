@@ -1,8 +1,7 @@
 """Tracks which trainers lie below each member of a cluster, in hierarchical federated learning.
 
-The clusters form a tree: each has a head (its leader), and a member is either a trainer or the head of a cluster
-further down. A trainer is known by its slot, the number of its part of the training data. Heads and members are named
-by the ids of their tasks (the job's participants). A head uses this index to check that a member reports only data from
+The clusters form a tree: each has a head, and a member is either a trainer or the head of a cluster further down. Heads
+and members are named by the ids of their tasks. A head uses this index to check that a member reports only data from
 its own subtree, and to tell each member which of its trainers were sampled.
 """
 
@@ -32,7 +31,7 @@ class SubtreeIndex(Struct):
     parent_by_slot: dict[int, str] = field(default_factory=dict, name="slots")
     """The parent of each slot's trainer, or the trainer itself if it is a member of this cluster."""
     rows_by_slot: dict[int, int] = field(default_factory=dict, name="rows")
-    """The number of training rows (examples) of each slot, as its node reported before the job started."""
+    """The number of training rows of each slot, as its node reported before the job started."""
     former_members: dict[int, tuple[str, ...]] = field(default_factory=dict, name="left")
     """The members below which each slot has been earlier in this round."""
 

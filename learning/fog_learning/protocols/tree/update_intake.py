@@ -1,10 +1,8 @@
 """How the head (leader) of a cluster checks its members' updates, and sums or keeps them until the round closes.
 
 In hierarchical federated learning, a member is a trainer or the head of a cluster further down the tree. Its *input* to
-a round is a MemberUpdate, which brings weights, or a Ready, which says that the member keeps them until asked.
-Either lists the slots (the trainers' numbered parts of the data) that contributed to it, and no slot may count twice.
-
-This code holds only refs (references) to tensors, and returns requests to run ops (named tensor computations) on them.
+a round is a MemberUpdate, which brings weights, or a Ready, which says that the member keeps them until asked. Either
+lists the slots that contributed to it, and no slot may count twice.
 """
 
 from __future__ import annotations

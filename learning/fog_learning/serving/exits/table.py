@@ -1,8 +1,8 @@
 """Measures a classifier's early exits on held-out rows, so that a confidence threshold can be chosen later.
 
-A side head is a small classifier after an inner block of layers. A row (one example) exits at the first head whose
-confidence, its largest softmax probability, reaches the threshold. The exit table records, for each threshold, where
-the rows exit and how many answers become wrong or right compared with the full model.
+A side head is a small classifier after an inner block of layers. A row exits at the first head whose confidence, its
+largest softmax probability, reaches the threshold. The exit table records, for each threshold, where the rows exit and
+how many answers become wrong or right compared with the full model.
 """
 
 from __future__ import annotations

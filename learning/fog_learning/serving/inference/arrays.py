@@ -1,8 +1,8 @@
 """Converts the tensors of inference requests and answers to and from numpy arrays, and validates their values.
 
-A BYTES tensor becomes an array of `str` objects. A row is one example along the first axis. The model's `Signature`
-says which values it takes. It has `columns` if the input is a table with categories, times or optional values, and a
-`declared_input` if the model's author has given the range of its pixels or audio samples.
+A BYTES tensor becomes an array of `str` objects. The model's `Signature` says which values it takes. It has `columns`
+if the input is a table with categories, times or optional values, and a `declared_input` if the model's author has
+given the range of its pixels or audio samples.
 """
 
 from __future__ import annotations

@@ -3,10 +3,9 @@
 They are checked against the model's `Signature`, which describes its inputs and outputs. The values are checked in
 `arrays.py`. A `*_problem` function returns a message for the user, or None if all is well.
 
-A row is one example along the first axis, and `signature.batches` says that rows are independent and may be batched. A
-free axis is one of variable length, written -1 in a shape. A model with `length_outputs` takes one row and gives
-outputs of varying length, so the node runs a request's rows one by one and pads the outputs. It runs those of any other
-model that takes single rows one by one too.
+`signature.batches` says that rows are independent and may be batched. A free axis is one of variable length, written -1
+in a shape. A model with `length_outputs` takes one row and gives outputs of varying length, so the node runs a
+request's rows one by one and pads the outputs. It runs those of any other model that takes single rows one by one too.
 """
 
 from __future__ import annotations

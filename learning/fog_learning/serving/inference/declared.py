@@ -3,7 +3,7 @@
 A declaration is a dict that says how a node preprocesses a file in a request into the model's input. Keys that the user
 leaves out are inferred from the input's shape and type. All errors are ConfigError, and name the key.
 
-A row is one example along the input's first axis. A free axis is one of variable length, written -1 in a shape.
+A free axis is one of variable length, written -1 in a shape.
 """
 
 from __future__ import annotations

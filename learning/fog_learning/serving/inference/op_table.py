@@ -1,8 +1,7 @@
 """Declares the ops of serving, the computations that a node's serving logic requests by name.
 
 It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
-model, which stays in the job's worker process and is passed by a ref (a handle). A Release is one version of a model as
-this node must run it, and a Signature describes its inputs and outputs. The last seven ops serve a model that is split
+model, which stays in the job's worker process and is passed by a ref. The last seven ops serve a model that is split
 between nodes into blocks of layers.
 
 | op          | input refs      | argument               | new ref | result                            |

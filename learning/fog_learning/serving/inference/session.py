@@ -1,9 +1,8 @@
 """Runs a loaded version of a model on a serving node, and checks its outputs against its signature.
 
 A `Release` is the version as this node must run it. Its `export.signature` describes the inputs and outputs of its ONNX
-file. A row is one example along the first axis, and `signature.batches` says that rows are independent and may be
-batched. A model with `length_outputs` takes one row and gives outputs of varying length, so its rows run one by one and
-the outputs are padded.
+file. `signature.batches` says that rows are independent and may be batched. A model with `length_outputs` takes one row
+and gives outputs of varying length, so its rows run one by one and the outputs are padded.
 """
 
 from __future__ import annotations

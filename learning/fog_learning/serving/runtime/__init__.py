@@ -1,1 +1,1 @@
-"""The backend of a serving worker and its ops (named computations), such as inference. Read `backend.py` first."""
+"""The backend of a serving worker and its ops, such as inference. Read `backend.py` first."""

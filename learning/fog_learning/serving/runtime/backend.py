@@ -76,7 +76,7 @@ class SessionBackend(BackendDefaults, ABC):
 
     @property
     def peak_rows(self) -> int:
-        """The largest number of rows (examples) in one run so far, for the first model version that was opened.
+        """The largest number of rows in one run so far, for the first model version that was opened.
 
         It is reported with the process's peak memory, which says nothing about one version once a second is opened.
         """

@@ -34,7 +34,7 @@ from fog_learning.serving.runtime.backend import BlockOpener, SessionBackend
 NOMINAL_FLOPS: Final = 1e9
 """The FLOP/s that the simulator assumes when it compares the speed of two model versions. Only the ratio matters."""
 MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
-"""Above this memory per row (example), ONNX Runtime's memory patterns are off, and it keeps no buffer for reuse.
+"""Above this memory per row, ONNX Runtime's memory patterns are off, and it keeps no buffer for reuse.
 
 They speed up a small model, but double the memory of a batch.
 """

@@ -1,4 +1,4 @@
-"""Holds a node's rows (examples) as numpy arrays, and scales them batch by batch. Needs no torch."""
+"""Holds a node's rows as numpy arrays, and scales them batch by batch. Needs no torch."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def load_weights(
     """Load the weights file of that name.
 
     Args:
-        paths: The file of each name, from the section `weights:` in the configuration of the node's daemon (agent).
+        paths: The file of each name, from the section `weights:` in the agent's configuration.
         env: The environment, from which FOGLEARN_DATA is read.
         skip: The names of tensors not to read, for a node that has a part of the model.
 

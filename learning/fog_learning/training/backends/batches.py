@@ -1,4 +1,4 @@
-"""Selects the rows (examples) of each training step's batch from a slot, one node's numbered part of the data."""
+"""Selects the rows of each training step's batch from a slot."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class PreflightFindings:
     layout: str = ""
     """A digest of the names, dtypes and shapes of the tensors in the job's result."""
     blocks: tuple[BlockReport, ...] = ()
-    """The sizes of a custom module's blocks (top-level layers). The nodes that only train do not measure them."""
+    """The sizes of a custom module's blocks. The nodes that only train do not measure them."""
     output_shape: Shape = ()
     """The shape of a custom module's output for one example."""
     warnings: list[str] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""Gives a node, or a simulation of many nodes, the rows (examples) of each slot: a numbered part of a job's data.
+"""Gives a node, or a simulation of many nodes, the rows of each slot.
 
 Most jobs have one data set, which is partitioned over the slots. With `data.views`, each slot instead has its own
 features of the same examples, and may read them from another data set.

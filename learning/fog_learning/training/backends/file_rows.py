@@ -1,8 +1,7 @@
-"""Reads a node's rows (examples) from its files, and divides them into slots and held-out parts. Needs no torch.
+"""Reads a node's rows from its files, and divides them into slots and held-out parts. Needs no torch.
 
-A slot is one node's numbered part of a job's training data. Usually the slots partition one data set. With
-`data.local`, each node has its own files instead. With `data.views`, every slot has all examples, but sees only its
-view of them, such as some of the channels.
+Usually the slots partition one data set. With `data.local`, each node has its own files instead. With `data.views`,
+every slot has all examples, but sees only its view of them, such as some of the channels.
 """
 
 from __future__ import annotations

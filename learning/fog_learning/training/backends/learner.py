@@ -2,7 +2,7 @@
 
 The node's tasks, such as a server or a trainer, request ops: computations by name, which take named inputs and scalar
 params, and return outputs and metrics. For `train` and the evaluations, this backend calls the Learner in a separate
-process. All other ops run here, with numpy. There is one Learner for each slot, a numbered part of the training data.
+process. All other ops run here, with numpy. There is one Learner for each slot.
 
 A job may also have a Strategy, the user's own aggregation. Its config and its extras (arrays for the Learners) travel
 with the weights as additional tensors, the sidecar. An error text that is wrapped in `public` reveals nothing about the
@@ -76,10 +76,10 @@ EVALUATE_ELSEWHERE_HINT: Final = (
 class LearnerBackend(BackendDefaults):
     """Runs a job's ops by calling the user's Learner.
 
-    The preflight, the node's check before the job starts, builds a Learner for each local slot, reads the initial
-    weights, and does a dry run of training and evaluation. It then rebuilds the Learner so that the dry run leaves no
-    trace. The process starts on first use, so a node that only aggregates never runs the user's code. A task that
-    arrives after the preflight builds the Learner then.
+    The preflight builds a Learner for each local slot, reads the initial weights, and does a dry run of training and
+    evaluation. It then rebuilds the Learner so that the dry run leaves no trace. The process starts on first use, so a
+    node that only aggregates never runs the user's code. A task that arrives after the preflight builds the Learner
+    then.
 
     The Learner's `round.state` is the input and output `own` of the ops, so it is checkpointed with the task. In the
     process's replies, `numbers` holds the metrics.

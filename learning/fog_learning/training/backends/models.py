@@ -69,13 +69,13 @@ class CutModule(NamedTuple):
 class Models:
     """Builds and caches a job's torch modules, and copies weights into and out of them.
 
-    A model is a sequence of named blocks (top-level layers), and there is one module for each range of blocks in use.
-    Modules are reused between ops, so each op loads its weights first and copies the result out afterwards.
+    A model is a sequence of named blocks, and there is one module for each range of blocks in use. Modules are reused
+    between ops, so each op loads its weights first and copies the result out afterwards.
 
     Args:
         device: The device and dtype of the modules.
-        shape_of_slot: Returns the input shape and class count of a slot (one node's numbered part of the training
-            data), for a job that does not state them. It raises DataError if the node lacks the data.
+        shape_of_slot: Returns the input shape and class count of a slot, for a job that does not state them. It raises
+            DataError if the node lacks the data.
         allow_models: The factories and modules that `model.import` may name on this node.
         weight_files: The paths of this node's weights files by name, from `weights:` in the agent's configuration.
         env: The environment, from which FOGLEARN_DATA is read.

@@ -1,8 +1,7 @@
 """The numpy backend, with which a worker that only aggregates models can start without importing torch (ADR 25).
 
-A backend runs one job's ops (named tensor computations, such as `train`) on one node. Each op names its engine, the
-library that computes it. This backend runs the ops of the engine `plain` (numpy) itself, and opens the backend of
-another engine only when an op first needs it.
+A backend runs one job's ops on one node. Each op names its engine, the library that computes it. This backend runs the
+ops of the engine `plain` (numpy) itself, and opens the backend of another engine only when an op first needs it.
 """
 
 from __future__ import annotations
@@ -50,8 +49,8 @@ class PlainBackend(BackendDefaults):
     """Runs plain ops with numpy, and forwards all others to engines that it opens on demand.
 
     It takes the arguments of TorchBackend and passes them on to those engines, which must accept Arrays as inputs.
-    `slots` gives each local task its slot (a numbered part of the training data), and `roster_size` is the number of
-    slots in the job. If an engine cannot run on this node, `on_unfit` is called with the reason before the op fails.
+    `slots` gives each local task its slot, and `roster_size` is the number of slots in the job. If an engine cannot run
+    on this node, `on_unfit` is called with the reason before the op fails.
     """
 
     def __init__(

@@ -1,7 +1,6 @@
 """The common part of the backends whose built-in models need numpy alone: `ridge`, `kmeans` and `detector`.
 
-It reads and checks a node's rows (examples), and runs the ops that only combine weights. A slot is one node's numbered
-part of the training data.
+It reads and checks a node's rows, and runs the ops that only combine weights.
 """
 
 from __future__ import annotations

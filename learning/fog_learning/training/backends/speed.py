@@ -3,7 +3,7 @@
 The benchmark is a float32 training step of the built-in `cnn` on 28x28 images, on the worker's threads. Nodes train
 small convolutions, on which they are far slower than their peak on large matrices. A batch of 32 gives the training
 FLOP/s, and its forward pass alone gives the evaluation FLOP/s. The same step on a single 8x8 image, which has almost no
-FLOPs, gives the fixed overhead of an op (one tensor computation, such as a training step).
+FLOPs, gives the fixed overhead of an op.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The worker's side of a custom Strategy: the user's aggregation code, which runs in a separate process (ADR 52).
 
-Only the job's root, the task that closes rounds (such as the server of `fedavg`), calls it. `with_strategy` wraps the
-worker's backend, which runs the ops (named tensor computations), so that the aggregating ops get the Strategy. It also
-adds the Strategy to the preflight, the checks that a node makes before the job starts.
+Only the job's root calls it. `with_strategy` wraps the worker's backend, which runs the ops, so that the aggregating
+ops get the Strategy. It also adds the Strategy to the preflight, the checks that a node makes before the job starts.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from fog_learning.training.process.pipe import PipeMessage
 from fog_learning.training.process.strategy_child import ENTRY_POINT_GROUP
 
 MAX_DRY_RUN_UPDATES: Final = 32
-"""The preflight aggregates one synthetic update for each slot (a node's part of the data), up to this number."""
+"""The preflight aggregates one synthetic update for each slot, up to this number."""
 
 
 class StrategyProcess(Strategy):
@@ -229,8 +228,8 @@ class _BackendWithStrategy:
     def _dry_run_aggregation(self, strategy: StrategyProcess) -> None:
         """Aggregate synthetic updates that lie close to the initial weights.
 
-        If the job has a Learner (the user's training code) that does not run on this node, the root knows no tensor
-        layout or weights yet. It then only calls `configure`.
+        If the job has a Learner that does not run on this node, the root knows no tensor layout or weights yet. It then
+        only calls `configure`.
         """
         if not self._inner.layout:
             strategy.configure(1, {})

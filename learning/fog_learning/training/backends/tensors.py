@@ -1,4 +1,4 @@
-"""The interface through which an op (a named tensor computation, such as `train`) that uses torch reaches its backend.
+"""The interface through which an op that uses torch reaches its backend.
 
 The backend holds one job's model and data on one node. `TorchBackend` implements it.
 """
@@ -26,7 +26,7 @@ class TensorBackend(Backend, Protocol):
 
     @property
     def roster_size(self) -> int:
-        """The number of slots in the whole job. A slot is one node's numbered part of the training data."""
+        """The number of slots in the whole job."""
         ...
 
     @property

@@ -1,7 +1,6 @@
-"""The torch backend, which holds a job's model and a node's rows (examples) for the worker on that node.
+"""The torch backend, which holds a job's model and a node's rows for the worker on that node.
 
-The job's tasks, such as its server and trainers, request ops from it: named tensor computations, such as `train` or
-`evaluate`.
+The job's tasks request ops from it.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ class TorchBackend:
 
     Args:
         job: The job.
-        slots: The data slot of each local task that has one. A slot is a numbered part of the training data.
+        slots: The data slot of each local task that has one.
         roster_size: The number of slots in the whole job.
         paths: The paths of this node's data sets by name, from `datasets:` in the agent's configuration.
         weights: The paths of this node's weights files by name, from `weights:` in the agent's configuration.
@@ -180,7 +179,7 @@ class TorchBackend:
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
-        """The sizes of a custom model's blocks (top-level layers)."""
+        """The sizes of a custom model's blocks."""
         return self._findings.blocks
 
     @property

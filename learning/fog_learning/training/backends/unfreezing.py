@@ -2,8 +2,8 @@
 
 The frozen base consists of the tensors that are frozen when a job begins. Every node has them, so they are not sent.
 But a user's model code may unfreeze a layer during training, at a different time on each node. A model then holds the
-base tensors that have changed, and a tensor that it lacks still has its initial value. The ops (named numpy
-computations, such as averaging) expect the same tensor names in all inputs, so `run_aligned` fills in what is missing.
+base tensors that have changed, and a tensor that it lacks still has its initial value. The ops expect the same tensor
+names in all inputs, so `run_aligned` fills in what is missing.
 
 Four ops need special handling. After the nodes of a cluster have averaged their models by consensus, `settle` computes
 one member's slice of the average, and `join` concatenates the slices. `code_change` compresses the difference from a

@@ -1,5 +1,5 @@
-"""Under differential privacy, stops a torch module from carrying information from one row (example) to the next, or
-into the result.
+"""Under differential privacy, stops a torch module from carrying information from one row to the next, or into the
+result.
 
 DP-SGD's clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)`
 does, or keep a running mean in an attribute. Changes to weights and buffers are refused. Attributes are restored after

@@ -1,4 +1,4 @@
-"""The fast path of differentially private SGD: the gradient norm of each row (example) from one pass over the batch.
+"""The fast path of differentially private SGD: the gradient norm of each row from one pass over the batch.
 
 It uses the ghost clipping of the library Opacus, which computes these norms without storing a gradient for each row.
 Opacus is silently wrong for a module that mixes or reorders rows, or uses a weight twice, and a test on a few rows

@@ -1,8 +1,8 @@
 """The gradients of differentially private SGD (DP-SGD; Abadi et al. 2016), for training a torch module on a node.
 
-Each step draws a batch of rows (examples) by Poisson sampling, clips each row's gradient, and adds Gaussian noise to
-the sum. Each row goes through the module alone, unless Opacus's ghost clipping (`row_norms`) can get all their gradient
-norms from one pass. We draw the noise ourselves, because the secure mode of Opacus needs `torchcsprng`.
+Each step draws a batch of rows by Poisson sampling, clips each row's gradient, and adds Gaussian noise to the sum. Each
+row goes through the module alone, unless Opacus's ghost clipping (`row_norms`) can get all their gradient norms from
+one pass. We draw the noise ourselves, because the secure mode of Opacus needs `torchcsprng`.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """

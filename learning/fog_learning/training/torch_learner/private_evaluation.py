@@ -1,7 +1,7 @@
 """Evaluates a user's torch classifier under differential privacy (`privacy.dp`), by counting its correct predictions.
 
-One row (example) changes that count by at most 1, which bounds the noise that the node must add. The user's evaluation
-function has no such bound, so it is not called.
+One row changes that count by at most 1, which bounds the noise that the node must add. The user's evaluation function
+has no such bound, so it is not called.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """

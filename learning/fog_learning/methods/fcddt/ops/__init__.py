@@ -1,4 +1,4 @@
-"""The tensor computations (ops) of `fcddt`, which `op_table.py` registers.
+"""The ops of `fcddt`, which `op_table.py` registers.
 
 Among the inputs and outputs, `local` is the weights of front and tail (at a stage, those that it has borrowed), `trunk`
 those of the trunk or a stage, and `opt` the optimiser state. `rows` are a part's input and `cut` their gradient.

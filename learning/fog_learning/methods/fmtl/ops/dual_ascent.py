@@ -1,12 +1,12 @@
 """Dual coordinate ascent on one node's subproblem in federated multi-task learning (MOCHA, Smith et al. 2017, eq. 4).
 
-A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row (training example) x_i. Only the
-sum v = Σ a_i x_iᵀ leaves the node. Starting from any duals, the node maximises
+A linear model w (outputs, features) has one dual vector a_i (outputs,) for each row x_i. Only the sum v = Σ a_i x_iᵀ
+leaves the node. Starting from any duals, the node maximises
 
     -Σ loss_i*(-a_i) - <w, v - v0> - reach/2 |v - v0|²
 
-where loss* is the convex conjugate. The call, the message with which the server opens a round, supplies w, the sum v0
-that the server has of this node, and `reach`, the weight of the proximal term.
+where loss* is the convex conjugate. The call supplies w, the sum v0 that the server has of this node, and `reach`, the
+weight of the proximal term.
 
 Each row of a batch takes the step of proximal stochastic dual coordinate ascent (Shalev-Shwartz and Zhang 2016, option
 III), shortened by one common factor for the batch. This module does not import torch.

@@ -1,13 +1,12 @@
 """A node's computations in federated multi-task learning (MOCHA, Smith et al. 2017).
 
 The node learns the last layer of its model by dual ascent, and the blocks of layers before it keep their initial
-weights. `dual_ascent.py` has the mathematics. The node's examples (rows) are its slot, a numbered part of the job's
-data.
+weights. `dual_ascent.py` has the mathematics.
 
 `ascend_duals` and `rate_last_layer` are ops: the node's trainer `task` requests them by name, and they map named
 `inputs` and scalar `params` to named outputs and metrics. The `backend` holds the node's model and data. The input
-`weights` is the call, the message with which the server opens a round. It holds the node's last layer (`model`) and the
-`sum` that the node last sent, which adds up each row's features weighted by its dual variables.
+`weights` is the call. It holds the node's last layer (`model`) and the `sum` that the node last sent, which adds up
+each row's features weighted by its dual variables.
 """
 
 from __future__ import annotations

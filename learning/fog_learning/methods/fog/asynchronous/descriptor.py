@@ -1,14 +1,12 @@
 """Builds and checks the asynchronous variant of fog learning, which averages models up a tree of clusters.
 
 The root of the tree is a FedBuff server (buffered asynchronous aggregation, Nguyen et al. 2022). It treats each of its
-children, the *members* of its cluster, as one client. A member is a trainer, or the *head* of a lower cluster. A
-`Method` is the descriptor of a learning method: its roles (kinds of task), messages and ops (named tensor
-computations). A `Peer` describes one task, and `Plan` is the job file's `method` section.
+children, the *members* of its cluster, as one client. A member is a trainer, or the *head* of a lower cluster.
 
 A *local round* is the work that a member does for one update. For a head, it is one round of synchronous fog learning
 below it, in which clusters may still average several times, close at a quorum, and average device to device. The local
 round that starts from version v of the model is round v + 1 in the cluster. The head answers with the change of the
-model and the slots (the trainers' numbered parts of the data) that contributed to it.
+model and the slots that contributed to it.
 
 The root adds server_lr · Σ n (1 + s)^-½ change / Σ n over the clusters, where n is the example count of a cluster's
 slots and s is the staleness. Its aggregation rules, strategies and compression are those of `protocols/buffered`.

@@ -1,11 +1,9 @@
 """The aggregators and trainers of asynchronous fog learning, in which a tree of clusters has a FedBuff server as root.
 
 They are the state machines of synchronous fog learning, extended so that a direct child of the root acts as a FedBuff
-client (buffered asynchronous aggregation, Nguyen et al. 2022). A state machine receives events and returns commands,
-such as running an *op* (a named tensor computation, whose result comes back under the op's tag). An aggregator is the
-*head* of the cluster of its children, the *members*, and opens a round by sending them a *call* with the weights. Each
-trainer holds one *slot*, a numbered part of the training data. A *local round* is the work that a child of the root
-does for one update.
+client (buffered asynchronous aggregation, Nguyen et al. 2022). An aggregator is the *head* of the cluster of its
+children, the *members*, and opens a round by sending them a *call* with the weights. A *local round* is the work that a
+child of the root does for one update.
 """
 
 from __future__ import annotations
@@ -70,8 +68,8 @@ class RootBridge(Struct):
     lineage: Lineage = field(default=(0, 0, 0), name="line")
     """The counters that identify the newest Call, and that its answer echoes.
 
-    They are the version of the placement that put this task here, the task's incarnation (its restart count), and the
-    number of Calls so far.
+    They are the version of the placement that put this task here, the task's incarnation, and the number of Calls so
+    far.
     """
     training_tag: Tag = field(default=(), name="training")
     """The tag of the `train` op that the task is working on, or an empty tuple."""

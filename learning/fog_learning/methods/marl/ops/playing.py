@@ -5,8 +5,7 @@ node, and is known by its number, its slot. The mixer is the participant that co
 episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return.
 
 The functions with `inputs` and `params` are ops: the world requests them by name, and they return named outputs and
-metrics. They pass their WorldState on as `playing`. The `plan` is the method's settings. This module does not import
-torch.
+metrics. They pass their WorldState on as `playing`. This module does not import torch.
 """
 
 from __future__ import annotations

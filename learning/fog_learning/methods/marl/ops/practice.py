@@ -1,8 +1,8 @@
 """The state that a learner in multi-agent Q-learning keeps while it takes a round's optimiser steps (updates).
 
 A learner is an agent or, with QMIX, the mixer that combines the agents' values. A transition has the same id in the
-replay buffers of all learners, so that all draw the same batches. Each update may be a separate op, a computation that
-the learner requests by name, and the session carries the state from one to the next.
+replay buffers of all learners, so that all draw the same batches. Each update may be a separate op, and the session
+carries the state from one to the next.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The replay buffer of multi-agent Q-learning: the newest transitions in memory, backed by a log on disk.
 
 Each agent has one, and so does the mixer, the participant that combines the agents' values, if it uses QMIX. They
-request the ops (named computations) `recall` to load it and `remember` to append a round. The rewards come in a report
-from the world, the participant that runs the environment.
+request the ops `recall` to load it and `remember` to append a round. The rewards come in a report from the world, the
+participant that runs the environment.
 
 A transition has the same id in all buffers. The transitions of a round are numbered by time step, then by episode.
 A cursor marks the end of the buffer. The log has one entry for each round. With T steps and E exploring (training)

@@ -1,8 +1,7 @@
 """The tensor ops of average consensus, in which nodes approach the mean of their models by mixing with neighbours.
 
-An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
-named output tensors and metrics. A node runs `pair` once, `mix` in each iteration, and then `sketch` and `settle`. The
-leader of its cluster runs `spread` on the sketches to measure the error, and `join` to assemble the result.
+A node runs `pair` once, `mix` in each iteration, and then `sketch` and `settle`. The leader of its cluster runs
+`spread` on the sketches to measure the error, and `join` to assemble the result.
 
 A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y/m.
 `value` is y in float64, and `sent` is y in the model's dtype, which is what travels. The ops work block by block, so

@@ -1,10 +1,9 @@
 """The tensor ops of compressed average consensus (CHOCO-Gossip, Koloskova, Stich and Jaggi 2019).
 
-An op is a function that a node's state machine requests by name. It maps named tensor `inputs` and scalar `params` to
-named output tensors and metrics. Each node has a model `value`, and a *public copy* `public`, which is the sum of all
-changes that it has sent. In each iteration it sends `sent`, the difference between the two, compressed by a `scheme` (a
-codec with its parameter). It accumulates in `pull` how the neighbours' public copies differ from its own, and moves
-`value` in that direction. `share_channel.py` has the formulas.
+Each node has a model `value`, and a *public copy* `public`, which is the sum of all changes that it has sent. In each
+iteration it sends `sent`, the difference between the two, compressed by a `scheme` (a codec with its parameter). It
+accumulates in `pull` how the neighbours' public copies differ from its own, and moves `value` in that direction.
+`share_channel.py` has the formulas.
 
 Buffers, which are the untrained tensors, are not compressed. Those that a node's training has changed are sent in full,
 and are mixed with a step size of 1 on each link whose two ends have both sent them.

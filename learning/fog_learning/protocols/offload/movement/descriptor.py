@@ -1,8 +1,8 @@
 """What a training method declares to support network-aware learning (Tu et al. 2020).
 
-Training rows (examples) arrive at the trainers in intervals, several to a round. A planner decides which of them are
-processed where they arrive, sent to a cheaper node, or discarded. This module has the job key `method.movement`, its
-checks, and the messages and ops (named tensor computations) that the method needs.
+Training rows arrive at the trainers in intervals, several to a round. A planner decides which of them are processed
+where they arrive, sent to a cheaper node, or discarded. This module has the job key `method.movement`, its checks, and
+the messages and ops that the method needs.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def build_row_queue(self, slot: int, intervals: int, rounds: int) -> RowQueue:
         """Return the part of a trainer's state that routes, holds and trains on its rows.
 
-        `slot` is the number of the trainer's part of the data, and `intervals` the number of intervals in a round.
+        `intervals` is the number of intervals in a round.
         """
         return RowQueue(slot, intervals, rounds, self.prices, self.window)
 

@@ -2,8 +2,7 @@
 
 In network-aware learning (Tu et al. 2020), the trainer at which rows arrive, their owner, may send them to another
 trainer. When the server declares that receiver lost, the owners need to know which rows to take back. A "portion"
-(`RowPortion`) is a group of sent rows that are processed in one round. A trainer is identified by its slot, the number
-of its part of the data, and its update "counts" if the server aggregates it.
+(`RowPortion`) is a group of sent rows that are processed in one round. An update "counts" if the server aggregates it.
 """
 
 from __future__ import annotations

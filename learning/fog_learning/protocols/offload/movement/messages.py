@@ -1,11 +1,10 @@
-"""The messages with which training rows (examples) move between trainers.
+"""The messages with which training rows move between trainers.
 
 The method is network-aware learning (Tu et al. 2020). Rows arrive at a trainer, their "owner", in time steps called
 intervals, of which each round has several. A planner tells the owner which fractions of the rows to send to cheaper
-nodes or to discard. A trainer is identified by its slot, the number of its part of the data. Its "generation" is the
-number of times that the server has given it up as lost.
+nodes or to discard. Its "generation" is the number of times that the server has given it up as lost.
 
-Tensors travel apart from the messages, which hold references (`Ref`) to them. `row_queue.py` describes the protocol.
+`row_queue.py` describes the protocol.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """The planner of network-aware learning (Tu et al. 2020), which decides where training rows are processed.
 
 Rows (examples) arrive at the trainers in intervals, several to a round, and may be sent to cheaper nodes or discarded.
-A trainer is identified by its slot, the number of its part of the data. The job's other participants have slot -1.
+The job's other participants have slot -1.
 
-The planner is a state machine without I/O, which takes events and returns commands. It has the optimisation done by an
-op, a named computation whose outputs (`refs`) and metrics come back in an `OpCompleted` event.
+The optimisation is done by an op.
 """
 
 from __future__ import annotations

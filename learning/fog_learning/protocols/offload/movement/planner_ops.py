@@ -1,9 +1,8 @@
-"""Work out from the trainers' measurements where their training rows (examples) should be processed.
+"""Work out from the trainers' measurements where their training rows should be processed.
 
 This is the planning step of network-aware learning (Tu et al. 2020). Rows arrive at the trainers in intervals, and each
-is processed there, sent to a cheaper node or discarded. A trainer is identified by its slot, the number of its part of
-the data, and a "flow" is the fraction of its rows that it sends to another. `plan_rows` is an op, a computation that
-the planner's state machine requests by name.
+is processed there, sent to a cheaper node or discarded. A "flow" is the fraction of its rows that a trainer sends to
+another. `plan_rows` is an op, a computation that the planner's state machine requests by name.
 """
 
 from __future__ import annotations

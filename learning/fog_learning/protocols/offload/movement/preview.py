@@ -1,4 +1,4 @@
-"""Preview how a job that has not been submitted yet would move its training rows (examples) between nodes.
+"""Preview how a job that has not been submitted yet would move its training rows between nodes.
 
 In network-aware learning (Tu et al. 2020), a planner sends rows to the nodes that process them most cheaply, or
 discards them. The preview runs that planner on a dry run, which is the coordinator's answer to where the job's tasks

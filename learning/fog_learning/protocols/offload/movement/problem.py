@@ -3,10 +3,9 @@
 It is the problem of network-aware learning (Tu et al. 2020), which minimises the cost of processing, sending and
 discarding data within the capacities of nodes and links. `planning.py` solves it.
 
-There are n nodes, T intervals and L directed links. A "point" is one training example. A point that arrives at node i
-in interval t is processed there in t, or sent over a link and processed by the receiver in t+1, or discarded. An extra
-interval T, after the last, takes the points that were sent in T-1. A link from a node to itself lets points wait for
-one interval.
+There are n nodes, T intervals and L directed links. A point that arrives at node i in interval t is processed there in
+t, or sent over a link and processed by the receiver in t+1, or discarded. An extra interval T, after the last, takes
+the points that were sent in T-1. A link from a node to itself lets points wait for one interval.
 
 A node's load G is the number of points that it processes in an interval. The "error cost" prices the accuracy that is
 lost by not training on points. All costs are in one unit, such as joules. Square brackets give array shapes.

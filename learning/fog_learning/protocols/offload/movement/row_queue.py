@@ -1,13 +1,10 @@
 """The trainer's side of network-aware learning (Tu et al. 2020), in which training rows move between nodes.
 
-Each round is divided into intervals, in which new rows (examples) arrive at a trainer, their "owner". A planner tells
-it which fractions of them (`flows`) to send to cheaper nodes or to discard. A "transfer" holds the rows that an owner
-sends to one receiver in one round. A "portion" is the part of a transfer that is processed in one round.
+Each round is divided into intervals, in which new rows arrive at a trainer, their "owner". A planner tells it which
+fractions of them (`flows`) to send to cheaper nodes or to discard. A "transfer" holds the rows that an owner sends to
+one receiver in one round. A "portion" is the part of a transfer that is processed in one round.
 
-Each participant of the job is a task, whose name is its address. A trainer also has a slot, the number of its part of
-the data, and other tasks have slot -1. Nothing here does I/O. Methods return commands, such as one to run an op (a
-named tensor computation), whose outcome comes back as an event with the op's tag. Tensors appear only as references
-(`Ref`).
+A trainer also has a slot, and other tasks have slot -1. Nothing here does I/O.
 """
 
 from __future__ import annotations

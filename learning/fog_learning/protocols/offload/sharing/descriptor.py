@@ -1,9 +1,8 @@
 """What a training method declares so that its nodes may share some of their rows (`data.shared`).
 
-Each trainer sends a sample of its rows (training examples) to the keeper, an extra participant of the job that passes
-them on to the other trainers. That helps when the nodes' data differs (Zhao et al. 2018). This module lists the
-messages, the ops (named tensor computations), the keeper's role (its kind of participant), and the checks of the job's
-settings.
+Each trainer sends a sample of its rows to the keeper, an extra participant of the job that passes them on to the other
+trainers. That helps when the nodes' data differs (Zhao et al. 2018). This module lists the messages, the ops, the
+keeper's role, and the checks of the job's settings.
 """
 
 from __future__ import annotations
@@ -36,10 +35,7 @@ It is not tied to a node with data ("free"), but runs only on a node that may se
 
 
 def build_sharer(job: JobFile, slot: int) -> SampleSharer | None:
-    """Return the component with which a trainer shares its rows, or None if the job shares none.
-
-    `slot` is the number of the trainer's part of the data.
-    """
+    """Return the component with which a trainer shares its rows, or None if the job shares none."""
     return None if job.data.shared is None else SampleSharer(slot)
 
 

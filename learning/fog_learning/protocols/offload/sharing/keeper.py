@@ -1,11 +1,7 @@
-"""The keeper, which collects samples of the trainers' rows (training examples) and passes them on to all.
+"""The keeper, which collects samples of the trainers' rows and passes them on to all.
 
 Such shared data helps when the nodes' data differs (`data.shared`; Zhao et al. 2018). The keeper sees other nodes'
-rows, so it runs only on a node that has the right to see them. A trainer is identified by its slot, the number of its
-part of the data, and is addressed by its task name. The job's other participants have slot -1.
-
-The keeper is a state machine without I/O, which takes events and returns commands. One such command runs an op, a named
-tensor computation, whose outcome comes back as an event. Tensors appear only as references (`Ref`).
+rows, so it runs only on a node that has the right to see them. The job's other participants have slot -1.
 """
 
 from __future__ import annotations

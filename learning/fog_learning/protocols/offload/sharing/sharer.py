@@ -1,9 +1,7 @@
 """The trainer's side of row sharing, in which each trainer gives a sample of its training rows to the others.
 
-The samples pass through the keeper, a task (one participant of the job) that merges them. This code is part of the
-trainer's state machine, so it takes events and returns commands. It holds tensors only as references (`Ref`), and works
-on them through ops, the named computations that it requests with `RunOp`. An op's result comes back with the tag of its
-request: "sampled" for drawing the sample, and "looked at" for validating received rows.
+The samples pass through the keeper, a task that merges them. An op's result comes back with the tag of its request:
+"sampled" for drawing the sample, and "looked at" for validating received rows.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ overflow. An encoded update has three arrays:
 | metrics | sums and counts, packed into one big integer                 | its length   | 2⁻⁹⁶ for sums, 1 for counts |
 
 A *digit* is one signed bit field of that big integer. Each metric has a digit for its sum, and one, named with
-ROWS_PREFIX, for the rows (examples) behind that sum. The digit MEMBERS counts the updates, which shows whether the
-masks have cancelled. The digit CLIPPED_COUNT_METRIC counts the values that were clipped. A detector's histograms
-are one wide digit (`box_table`).
+ROWS_PREFIX, for the rows behind that sum. The digit MEMBERS counts the updates, which shows whether the masks have
+cancelled. The digit CLIPPED_COUNT_METRIC counts the values that were clipped. A detector's histograms are one wide
+digit (`box_table`).
 """
 
 from __future__ import annotations
