@@ -53,7 +53,6 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = ()) -> int:
     `AgentCore` makes the decisions, `AgentMessaging` encodes its messages, and `Daemon` does the I/O.
 
     Args:
-        config: The agent's configuration.
         config_warnings: Warnings about the configuration file, which are logged.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")

@@ -1,8 +1,7 @@
 """The public API of foglearn, which trains and serves models on a fleet of edge machines.
 
-`connect` and `local_fleet` (connection.py) open a live fleet, and `simulate` (simulation.py) runs a job without one. A
-`Learner` is the code that a node trains with, and a `Strategy` is how the server aggregates the nodes' updates. The
-manual is docs/how-to/python.md.
+`connect` and `local_fleet` (connection.py) open a live fleet, and `simulate` (simulation.py) runs a job without one.
+The manual is docs/how-to/python.md.
 
 Each module is imported only when one of its names is first used, so `import foglearn` loads neither torch nor numpy.
 """

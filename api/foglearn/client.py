@@ -1,9 +1,8 @@
-"""The request-reply client through which an operator (a user of the CLI fogctl or of the API) talks to the coordinator.
+"""The request-reply client through which an operator talks to the coordinator.
 
-Requests travel through the MQTT broker of the fleet (the coordinator and its nodes), which the code reaches through a
-`Bus`. Replies arrive in the user's inbox, the topics addressed to that user. Each client has a random session id, so
-that one user can run several at once. The last level of an inbox topic, its `kind`, names the type of traffic and the
-session, as in `reply~SESSION`.
+Requests travel through the MQTT broker of the fleet, which the code reaches through a `Bus`. Replies arrive in the
+user's inbox, the topics addressed to that user. Each client has a random session id, so that one user can run several
+at once. The last level of an inbox topic, its `kind`, names the type of traffic and the session, as in `reply~SESSION`.
 
 Each request has an id and is resent until it is answered. Resending is safe: `job.submit` is deduplicated by its
 idempotency token, and all other requests are idempotent.

@@ -1,8 +1,8 @@
-"""The Python interface to a live fleet, that is, a coordinator and its nodes. Start with `connect`.
+"""The Python interface to a live fleet. Start with `connect`.
 
 It offers what the CLI fogctl does: submitting jobs, serving models from the coordinator's model registry, and sending
 them samples. A job may bring its own training code, a Learner, whose folder (the project) is then shipped to the nodes.
-Each node belongs to a site (a local network) and has a tier, which is thing, edge, fog or cloud.
+Each node belongs to a site and has a tier, which is thing, edge, fog or cloud.
 """
 
 from __future__ import annotations
@@ -453,7 +453,7 @@ class Fleet:
         return submit_loop(self._client, read_loop(with_changes(document_of(loop), changes or {})), key_path, unsigned)
 
     def loops(self) -> dict[str, LoopStatus]:
-        """Return the loops by model name, each with its last cycles. A cycle is one retraining with its rollout."""
+        """Return the loops by model name, each with its last cycles."""
         return {loop.model: loop for loop in self._client.ask(ReadLoops()).loops}
 
     def stop_loop(self, model: str) -> LoopStatus:

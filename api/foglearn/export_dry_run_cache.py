@@ -1,4 +1,4 @@
-"""Remembers which Learners (users' own training code) have passed the dry run of their export to ONNX.
+"""Remembers which Learners have passed the dry run of their export to ONNX.
 
 Before a simulated job trains, its model is exported once as a test, so that mistakes show early. Repeated simulations
 of the same code can skip that dry run.

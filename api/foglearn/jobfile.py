@@ -119,8 +119,8 @@ def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
 def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> None:
     """Raise ConfigError if the job needs a model from the coordinator's registry, which is empty in a new fleet.
 
-    It is for commands that start their own fleet, which is a coordinator with its nodes. With `simulated`,
-    `retrain.model` (the version to continue training) is allowed, because a local file stands in.
+    It is for commands that start their own fleet. With `simulated`, `retrain.model` (the version to continue training)
+    is allowed, because a local file stands in.
     """
     if "retrain" in spec and not simulated:
         raise ConfigError(
@@ -137,7 +137,7 @@ def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> Non
 def without_labels(spec: dict[str, Any]) -> dict[str, Any]:
     """Stop the job from selecting its nodes by their labels (key-value tags), which newly started nodes do not have.
 
-    The job then selects its nodes by tier (thing, edge, fog or cloud).
+    The job then selects its nodes by tier.
     """
     select = dict(spec.get("nodes", {}).get("select", {}))
     if not select.pop("labels", None):

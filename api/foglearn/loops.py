@@ -1,8 +1,7 @@
 """Starts a loop, in which the coordinator retrains a served model as labels arrive.
 
 A loop's YAML file holds a training job under the key `job`. Without a file, the model's own job is reused. The
-coordinator runs that job once in each cycle (one retraining with its rollout), on the request rows that the serving
-nodes have captured (stored).
+coordinator runs that job once in each cycle, on the request rows that the serving nodes have captured (stored).
 """
 
 from __future__ import annotations

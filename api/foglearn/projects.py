@@ -1,7 +1,7 @@
 """Ships a job's project, a folder with the user's own code, to the coordinator, from which the nodes fetch it.
 
-The code is a Learner (the training on a node) or a Strategy (the aggregation on the server). This module selects the
-files, checks them, and signs and uploads their archive. It never runs them.
+The code is a Learner or a Strategy (the aggregation on the server). This module selects the files, checks them, and
+signs and uploads their archive. It never runs them.
 """
 
 from __future__ import annotations

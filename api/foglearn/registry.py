@@ -88,7 +88,7 @@ def read_source(path: Path, factory: str) -> bytes:
 
 
 class Registry:
-    """The model versions of a fleet (a coordinator and its nodes), available as `Fleet.models`.
+    """The model versions of a fleet, available as `Fleet.models`.
 
     A version is named NAME:N, NAME:TAG, or NAME for the newest that is not set aside.
     """

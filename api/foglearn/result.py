@@ -2,8 +2,8 @@
 
 The coordinator's reply has the metrics (`numbers`), the model card (`model`), which describes the model, and the
 digests (hashes) by which the weights are fetched. Its `round` is 0 unless an earlier round was asked for. In the job's
-status, `own_models` lists the nodes' personalised models, each with its slot (the node's numbered part of the training
-data) and, if the model is missing, the reason in `lack`.
+status, `own_models` lists the nodes' personalised models, each with its slot and, if the model is missing, the reason
+in `lack`.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Result:
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
         """Load the result's files with `read`, by digest.
 
-        `project` is the local folder of the job's Learner, that is, of the user's own training code.
+        `project` is the local folder of the job's Learner.
         """
         digests = [body.digest]
         if not body.round:  # only the last round has personalised models

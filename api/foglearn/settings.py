@@ -1,7 +1,6 @@
-"""Loads the settings with which an operator (a user of the CLI fogctl or of the Python API) connects to a fleet.
+"""Loads the settings with which an operator connects to a fleet.
 
-A fleet is a coordinator and its nodes. Options override the environment, which overrides `fogctl.yaml`, which
-overrides the defaults.
+Options override the environment, which overrides `fogctl.yaml`, which overrides the defaults.
 
 The docstrings of `Settings` become the user's reference. There, a sealed fleet is one whose traffic is encrypted end to
 end, and projects and modules are the folders and single files of code that a user sends to the nodes.

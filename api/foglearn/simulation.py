@@ -1,8 +1,8 @@
 """Runs a job on a simulated fleet in virtual time, for `foglearn.simulate` and `fogctl sim`.
 
-A fleet is a coordinator and its nodes. The protocols, the transfers, the coordinator and the training are real. Only
-machines and network links are modelled. As on a live fleet, a job starts with a preflight, in which each node checks
-its data, code and resources. A job may bring its own training code, a Learner, in a folder called its project.
+The protocols, the transfers, the coordinator and the training are real. Only machines and network links are modelled.
+As on a live fleet, a job starts with a preflight, in which each node checks its data, code and resources. A job may
+bring its own training code, a Learner, in a folder called its project.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def simulate(
         name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
         links: A preset (lan, wifi, lte, lte-cell, fog, sites, mobile), or a YAML file of link and hardware models.
-        topology: In place of `nodes`, a file of all nodes with their tiers (such as edge or cloud) and local networks.
+        topology: In place of `nodes`, a file of all nodes with their tiers and local networks.
         faults: A file with a fault schedule.
         level: "chunk" splits messages as a live fleet does; "message" is faster for large models on many nodes.
         seed: The seed for the differences between nodes, jitter and packet loss. The job has its own seed.

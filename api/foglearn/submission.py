@@ -104,7 +104,7 @@ def print_note(text: str) -> None:
 
 
 def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -> list[str]:
-    """Return warnings for keys that configure cluster heads (intermediate aggregators), if the job was given none.
+    """Return warnings for keys that configure cluster heads, if the job was given none.
 
     That shows in the roles of the tasks that were placed on nodes. A job that still waits for nodes has no warnings.
     """

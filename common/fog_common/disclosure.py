@@ -1,7 +1,7 @@
 """Controls how much of an error's text may leave the node on which it happened (ADR 75).
 
-An error's text may quote a row (one example) of the node's data. A private job, one that promises not to reveal those
-rows, therefore withholds the text, unless the code that raises the error declares what may leave:
+An error's text may quote a row of the node's data. A private job, one that promises not to reveal those rows, therefore
+withholds the text, unless the code that raises the error declares what may leave:
 
     raise ConfigError(public(f"layer {name} is not supported"))
     raise OpError(Problem(f"label {label} is too large", public="a label is too large"))

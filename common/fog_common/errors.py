@@ -77,7 +77,7 @@ class JobFailed(FogError):
 
 
 class OpError(FogError):
-    """An op, a named tensor computation, failed. The code that requested it is told by an `OpFailed` event."""
+    """An op failed. The code that requested it is told by an `OpFailed` event."""
 
 
 class WireError(FogError):

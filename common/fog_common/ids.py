@@ -1,4 +1,4 @@
-"""The syntax of ids, such as the names of nodes, jobs and sites (groups of nodes that share a local network).
+"""The syntax of ids, such as the names of nodes, jobs and sites.
 
 An id is validated where it enters the program, and trusted afterwards.
 """
@@ -30,7 +30,6 @@ def validate_id(text: str, subject: str = "id") -> str:
     """Return `text` if it is a valid id. Dots and slashes are excluded because they separate topic levels in brokers.
 
     Args:
-        text: The value to check.
         subject: What the error message calls the value.
 
     Raises:

@@ -53,11 +53,10 @@ def validate_job(
     """Apply the command line's overrides to a job file, and validate it.
 
     Args:
-        document: The parsed job file.
         name: Replaces the job's name.
         overrides: `KEY=VALUE` assignments, which are applied in order, before `name` and `seed`.
         seed: Replaces the job's seed.
-        flat_fleet: Whether all of the job's nodes will be of one tier (such as edge) and on one local network.
+        flat_fleet: Whether all of the job's nodes will be of one tier and on one local network.
 
     Returns:
         The job, and warnings about keys that have no effect. The warnings are also printed to standard error.

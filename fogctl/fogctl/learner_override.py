@@ -1,8 +1,7 @@
 """Builds the `learner` section for exporting a trained model to ONNX with other code or arguments than in training.
 
-A Learner is the user's own training class, and the `learner` section of a job file says where to find it. Its
-`reference` is `module:Class`, and its code is either in a local folder (`project`) or in a signed archive that has been
-uploaded (`shipped`). A "result" is the model that a job has trained.
+A Learner's `reference` is `module:Class`, and its code is either in a local folder (`project`) or in a signed archive
+that has been uploaded (`shipped`). A "result" is the model that a job has trained.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the job that serves a model, from the options of `fogctl serve` or the form on the web page.
 
-Nodes are selected by name, by label, by tier (thing, edge, fog or cloud) or by site (their local network). The job is
-kept as a `Document`, which remembers the option that set each key, so that errors can name that option.
+Nodes are selected by name, by label, by tier or by site. The job is kept as a `Document`, which remembers the option
+that set each key, so that errors can name that option.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """What all commands of fogctl share: common options, output, error handling and the connection to the coordinator.
 
-fogctl reaches the coordinator through an MQTT broker, on which a fleet (a coordinator and its nodes) has a name.
-Options override the environment (FOGLEARN_BROKER and so on), which overrides `~/.config/foglearn/fogctl.yaml`, which
-overrides the defaults.
+fogctl reaches the coordinator through an MQTT broker, on which a fleet has a name. Options override the environment
+(FOGLEARN_BROKER and so on), which overrides `~/.config/foglearn/fogctl.yaml`, which overrides the defaults.
 """
 
 from __future__ import annotations

@@ -58,8 +58,6 @@ def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | Non
     """Run all checks and print the results.
 
     Args:
-        config: The agent's configuration.
-        as_json: Whether to print JSON instead of text.
         picture_folder: Where to save a picture of each camera, if anywhere.
         pin_folder: Where the agent keeps the certificates of its cameras.
 
@@ -155,7 +153,7 @@ def _check_weights(config: AgentConfig) -> list[str]:
 
 
 def _check_workers(config: AgentConfig) -> str:
-    """Check what the workers (one process for each job) need: memory, the allowed modules, the spawner and torch.
+    """Check what the workers need: memory, the allowed modules, the spawner and torch.
 
     A warm spawner is a process that has already imported torch, and from which workers are forked.
     """

@@ -1,6 +1,6 @@
 """Finds out which ONNX Runtime execution providers work on this node, for `fog-agent check`.
 
-A child process tries them, because the agent (the node's daemon) imports neither numpy nor onnxruntime.
+A child process tries them, because the agent imports neither numpy nor onnxruntime.
 """
 
 from __future__ import annotations

@@ -47,12 +47,12 @@ def is_serving_entry(table: DesiredJob) -> bool:
 
 
 class AssignmentTracker:
-    """Mirrors the stored tables in memory, and emits effects (requests for I/O) that update them on disk."""
+    """Mirrors the stored tables in memory, and emits effects that update them on disk."""
 
     def __init__(self, effects: list[Effect], has_release_files: Callable[[Release], bool]) -> None:
         """Create a tracker that appends to `effects`.
 
-        `has_release_files` says whether the files of a release (one version of a served model) are on disk.
+        `has_release_files` says whether the files of a release are on disk.
         """
         self.tables: dict[str, DesiredJob] = {}
         """The stored tables by job. They do not say which of the job's files are present on this node."""
@@ -185,10 +185,10 @@ class AssignmentTracker:
 def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
     """Return the parts of a table whose change is worth a write.
 
-    Left out are the job's progress, its memory estimate, and two bounds on the incarnation (start number) of its worker
-    process: the lowest that a new worker may take, and the highest that is stale, so that its worker must be replaced.
-    The grant delivers the job's encryption key to this node. Only the wrapped key in it counts, because that changes
-    when the node gets a new key.
+    Left out are the job's progress, its memory estimate, and two bounds on the incarnation of its worker process: the
+    lowest that a new worker may take, and the highest that is stale, so that its worker must be replaced. The grant
+    delivers the job's encryption key to this node. Only the wrapped key in it counts, because that changes when the
+    node gets a new key.
     """
     stable = replace(
         table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None

@@ -1,8 +1,8 @@
 """The agent's decisions, as a state machine that does no I/O.
 
-The agent is the daemon on each node. It runs a worker process for each job that the fleet's coordinator assigns to it.
-`AgentCore` receives events through its `on_…` methods and answers with effects, which describe the I/O to perform. A
-driver performs them: `service.Daemon` on a real node, or the simulator.
+The agent runs a worker process for each job that the fleet's coordinator assigns to it. `AgentCore` receives events
+through its `on_…` methods and answers with effects, which describe the I/O to perform. A driver performs them:
+`service.Daemon` on a real node, or the simulator.
 """
 
 from __future__ import annotations
@@ -197,7 +197,6 @@ class AgentCore:
         """Create the core of one agent process.
 
         Args:
-            node: The node's name.
             nonce: A random id that distinguishes this process from other runs of the agent.
             profile: The facts about the node that it announces.
             limits: The settings from the agent's configuration, including its owner's policy on what the node may do.

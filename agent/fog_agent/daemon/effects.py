@@ -19,7 +19,7 @@ from fog_common.wire.serving.alarms import AlarmReceipt
 
 
 class SaveIncarnation(Struct, frozen=True, tag=True):
-    """Durably store a job's incarnation (its worker's start number) and submission time before the next effect."""
+    """Durably store a job's incarnation and submission time before the next effect."""
 
     job: str
     incarnation: int

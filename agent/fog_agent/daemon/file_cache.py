@@ -118,7 +118,7 @@ class FileCache:
         return None, False
 
     def with_file_presence(self, job: DesiredJob) -> DesiredJob:
-        """Return the job with each release (version of its served model) marked as present on this node or not.
+        """Return the job with each release marked as present on this node or not.
 
         The `standby` release is loaded beside the active one, as a rollout's candidate or as the target of a rollback.
         """

@@ -23,8 +23,7 @@ UNKNOWN_TIME: Final = 0.0
 class JobFileCleanup:
     """Deletes a job's files when it is removed, when a new job takes its name, or when it has long been unassigned.
 
-    The incarnation (the start number of the job's worker) outlives the files of a removed job, so that no peer mistakes
-    a new worker for one of the old job.
+    The incarnation outlives the files of a removed job, so that no peer mistakes a new worker for one of the old job.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Measures a node's link to the MQTT broker, for the heartbeats that its agent sends to the coordinator.
 
-The agent and each of its workers (one process for each job) have their own connections. Their statistics are combined
-here. A transfer is one large message or file that travels in chunks.
+The agent and each of its workers have their own connections. Their statistics are combined here. A transfer is one
+large message or file that travels in chunks.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Translates between the MQTT bus and the agent's core, without doing any I/O itself.
 
 The core is the state machine that makes the decisions of a node's agent. Incoming messages are checked, decoded and
-passed to it. Its effects (requests for I/O) are encoded as MQTT messages. The daemon and the simulator drive it in the
-same way:
+passed to it. Its effects are encoded as MQTT messages. The daemon and the simulator drive it in the same way:
 
 1. Subscribe to `topic_filters`, and register `last_will` with the connection.
 2. Pass every bus event to `on_bus_event`.

@@ -1,7 +1,7 @@
 """The daemon of a node's agent, which talks to the coordinator over MQTT and runs a worker process for each job.
 
-The decisions are made by `AgentCore`, a state machine that returns effects (requests for I/O). This module feeds it
-with events and performs those effects. It imports neither numpy nor torch.
+The decisions are made by `AgentCore`, a state machine that returns effects. This module feeds it with events and
+performs those effects. It imports neither numpy nor torch.
 """
 
 from __future__ import annotations
@@ -515,7 +515,7 @@ class Daemon:
         return replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs))
 
     def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
-        """Store the incarnations (the start number of each job's worker), and return the reason if that fails."""
+        """Store the incarnations, and return the reason if that fails."""
         try:
             if effect is not None:
                 self._state_dir.claim_job_folder(effect.job, effect.submitted_at)

@@ -593,7 +593,7 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
-    """Return whether any section of the job refers to user code, such as a Learner (a custom training loop)."""
+    """Return whether any section of the job refers to user code, such as a Learner."""
     return any(
         key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value))
         for key, value in spec.items()

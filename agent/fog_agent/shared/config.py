@@ -1,8 +1,7 @@
 """The schema of the agent's configuration file, and the functions that read it.
 
-The agent is the daemon on each node of a fleet. It reaches the coordinator through an MQTT broker, and starts one
-worker process for each job. `fogctl` is the operators' command-line client. An unknown key or an invalid value raises a
-ConfigError that names the file, line and key. An example:
+The agent reaches the coordinator through an MQTT broker, and starts one worker process for each job. An unknown key or
+an invalid value raises a ConfigError that names the file, line and key. An example:
 
     node: pi-3
     tier: edge

@@ -49,9 +49,8 @@ def measure_profile(
 ) -> Profile:
     """Return the profile that the node announces to the coordinator: its hardware, software and data policies.
 
-    The compute speed comes from an earlier worker (the process that runs a job), if there was one. The round-trip time
-    and bandwidth are added later, once the node is connected. No sensor is read here: `energy_source` and `battery`
-    come from `NodeSampler`.
+    The compute speed comes from an earlier worker, if there was one. The round-trip time and bandwidth are added later,
+    once the node is connected. No sensor is read here: `energy_source` and `battery` come from `NodeSampler`.
     """
     speed = saved_speed(folder)
     total, free = machine_memory(root)

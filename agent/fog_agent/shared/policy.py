@@ -1,8 +1,7 @@
 """The node owner's policy: which jobs may run here, who may receive its data, and what resources jobs may use.
 
 The agent enforces it on top of the coordinator's decisions. It checks each DesiredJob, in which the coordinator sends
-the job file (`spec`) and the placement, a table of the job's tasks and the nodes that run them. A *row* is one sample
-of a data set, and a *site* is a group of nodes that share a local network. An example:
+the job file (`spec`) and the placement, a table of the job's tasks and the nodes that run them. An example:
 
     policy:
       operators: [ada]                       # whose jobs
@@ -325,8 +324,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """Return why inference requests may not follow the chains of a split model, or None if they may.
 
         A chain leads from the entry node, which takes a request, through hops: tasks of the role "segment" that compute
-        the model's later blocks of layers. Each release (a deployed version of the model) has its own chains. This
-        check is a safeguard: the coordinator knows the policy, and does not choose a forbidden chain.
+        the model's later blocks of layers. Each release has its own chains. This check is a safeguard: the coordinator
+        knows the policy, and does not choose a forbidden chain.
 
         Only this node's own policy is checked here. So every other node gets empty terms (`RowTerms`, what a node
         agrees to), which allow everything, and all nodes are taken to have the right to see others' samples.

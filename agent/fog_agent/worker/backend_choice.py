@@ -218,7 +218,7 @@ def _frozen_base_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 
 
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
-    """Return the options `weights` and `project` for a backend that runs a Learner, the user's training code.
+    """Return the options `weights` and `project` for a backend that runs a Learner.
 
     Only an archive that the node trusts becomes the project folder. A path that the job names is never used.
     """

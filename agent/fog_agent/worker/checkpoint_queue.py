@@ -1,8 +1,7 @@
 """Decides which checkpoint a worker writes to disk next. This module does no I/O.
 
-A worker is the process that runs this node's tasks in a job, such as a trainer or the server. It writes one checkpoint
-at a time. There are two queues: one for the checkpoints of these local tasks, and one for replicas, which are copies of
-other nodes' checkpoints.
+The worker writes one checkpoint at a time. There are two queues: one for the checkpoints of its local tasks, and one
+for replicas.
 
 - Local checkpoints are written in order, because an older one that was written after a newer one would undo it. For the
   same reason, a replica never overtakes a local checkpoint of the same task.

@@ -1,9 +1,9 @@
-"""The state machine of a worker, the process that runs one job on one node. It makes all decisions and does no I/O.
+"""The state machine of a worker. It makes all decisions and does no I/O.
 
 The node's daemon, its agent, starts the worker and relays between it and the coordinator. A shell drives the state
 machine and does the I/O: `threads.py` on a real node, or the simulator in virtual time. The shell calls an `on_…`
-handler, then performs the effects (requests for I/O) from `take()` in order until there are none. It also calls
-`on_timer` when the time from `next_timer()` is reached.
+handler, then performs the effects from `take()` in order until there are none. It also calls `on_timer` when the time
+from `next_timer()` is reached.
 
 These terms recur in this package:
 
@@ -247,7 +247,7 @@ class WorkerCore:
 
     @property
     def _has_training_task(self) -> bool:
-        """Whether a task here holds a slot (a part of the training data), and the job is no serving or export job."""
+        """Whether a task here holds a slot, and the job is no serving or export job."""
         job = self.desired
         if job is None or "registry" in job.spec.get("model", {}):  # only those jobs have `model.registry`
             return False

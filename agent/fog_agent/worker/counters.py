@@ -1,7 +1,7 @@
 """Collects the counters, gauges and resource usage that a worker reports to its node's agent.
 
-They describe the messages, the checkpoints and the ops (named tensor computations) of one job's tasks, and the host,
-the runtime that runs those tasks. A name that ends in `_j` holds joules. This module does no I/O.
+They describe the messages, the checkpoints and the ops of one job's tasks, and the host, the runtime that runs those
+tasks. A name that ends in `_j` holds joules. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The effects (requests for I/O) that WorkerCore, the state machine of a job's worker process, returns.
+"""The effects that WorkerCore, the state machine of a job's worker process, returns.
 
 The core does no I/O itself. The code around it, its shell, performs the effects in order and reports the results by
 calling the core's `on_…` methods. The shell is `threads.py` on a real node, or the simulator. The imported members of
@@ -40,7 +40,7 @@ class Unsubscribe(Struct, frozen=True):
 
 
 class AssignSlots(Struct, frozen=True):
-    """Tell the backend the model's inputs and this node's slots (its numbered parts of the training data).
+    """Tell the backend the model's inputs and this node's slots.
 
     This must take effect before any later Compute.
     """

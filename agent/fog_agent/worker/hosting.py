@@ -1,8 +1,6 @@
 """Opens a job's host and runs its ops. Both the real worker process and the simulator use these functions.
 
-The *host* is the runtime that runs the state machines of one job's tasks on one node. An *op* is a named tensor
-computation that a task asks the backend for, and a *slot* is a numbered share of the job's training data. Each task is
-an instance of a *role* of the learning method, such as `server` or `trainer`. A DesiredJob is the coordinator's
+The *host* is the runtime that runs the state machines of one job's tasks on one node. A DesiredJob is the coordinator's
 description of the job, and its placement lists each task, with its node and slot, as a Peer.
 """
 
@@ -230,7 +228,7 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """Return the traffic category under which a received frame (one MQTT message) is counted.
 
     It is "d2d" (device to device) within a site, that is, a local network, and "cast" for a broadcast. A frame between
-    sites is "up" unless the sender's tier (thing, edge, fog or cloud) is above this node's, and then it is "down".
+    sites is "up" unless the sender's tier is above this node's, and then it is "down".
     """
     if route.plane in {"d2d", "cast"}:
         return route.plane

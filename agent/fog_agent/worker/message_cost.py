@@ -2,8 +2,8 @@
 
 Two hosts (task runtimes) in this process send a small blob of bytes back and forth. Each message takes the same path as
 a job's messages: the task's state machine, hashing, framing, the MQTT client (the bus), the broker, the
-acknowledgement, and the thread of the op (the computation) that it starts. Only this process's CPU time counts. The
-agent measures the link's round-trip time separately (fog_agent.daemon.link_probes).
+acknowledgement, and the thread of the op that it starts. Only this process's CPU time counts. The agent measures the
+link's round-trip time separately (fog_agent.daemon.link_probes).
 """
 
 from __future__ import annotations

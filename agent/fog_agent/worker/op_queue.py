@@ -1,4 +1,4 @@
-"""The queue of ops (tensor computations) from the protocol code that requests them to the thread that runs them.
+"""The queue of ops from the protocol code that requests them to the thread that runs them.
 
 Each op is queued as a Compute, which holds its name, its inputs and a unique serial number.
 """

@@ -1,4 +1,4 @@
-"""Decides on which thread each op (tensor computation) runs in a worker, the process of one job on one node.
+"""Decides on which thread each op runs in a worker.
 
 Ordinary ops run in order on one thread. Ops that are marked `concurrent`, such as loading a model, run on a second one,
 named "aside". A very short op runs inline, on the thread that received the request, because waking another thread and

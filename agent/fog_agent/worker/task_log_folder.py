@@ -1,7 +1,6 @@
 """Stores a task's log on this node's disk. This is a log of numbered binary entries, not of text lines.
 
-A task (one participant of a job, such as a trainer) uses it for data that must survive a crash, and that a rollback to
-an earlier checkpoint must not undo.
+A task uses it for data that must survive a crash, and that a rollback to an earlier checkpoint must not undo.
 
 Each entry is one file, `NUMBER.entry`, which begins with a CRC-32 of its number and content.
 """

@@ -1,8 +1,8 @@
 """The I/O side of a worker on a real node.
 
 WorkerCore, a state machine without I/O, makes the decisions and returns effects, which are requests for I/O. This
-module performs them with its threads, its broker connection and the backend, which runs the ops (named tensor
-computations such as `train`). The tasks themselves run in the core's host, a runtime for their state machines.
+module performs them with its threads, its broker connection and the backend, which runs the ops. The tasks themselves
+run in the core's host, a runtime for their state machines.
 
     python -m fog_agent.worker --fd N
 
@@ -176,7 +176,7 @@ class SourceChanged(Struct, frozen=True):
 
 
 class FeedbackReply(Struct, frozen=True):
-    """The reply to a device (an MQTT client without an agent) that has sent true labels for its earlier requests."""
+    """The reply to a device that has sent true labels for its earlier requests."""
 
     device: str
     reply: bytes

@@ -1,6 +1,6 @@
 """The fleet of `fogctl demo --unequal`, in which one node computes slowly and another has a bad link to the broker.
 
-A fleet is a coordinator and its nodes. Here all its processes run on this machine.
+Here all its processes run on this machine.
 """
 
 from __future__ import annotations

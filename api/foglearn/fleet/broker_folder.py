@@ -1,8 +1,7 @@
-"""Writes the folder of `fogctl broker init`, the command that sets up a fleet (a coordinator and its nodes).
+"""Writes the folder of `fogctl broker init`, the command that sets up a fleet.
 
 The folder holds the MQTT broker's files, the fleet's certificate authority (CA), and a configuration file for each
-member, that is, each user of the broker. A site (a group of nodes on one local network) may have a broker of its own,
-which a bridge connects to the main one.
+member, that is, each user of the broker. A site may have a broker of its own, which a bridge connects to the main one.
 
 The broker has up to three listeners, whose ports are in `Listeners`: TLS with client certificates (`certificates`), TLS
 with passwords (`passwords`), and one without TLS (`plain`). A member with a certificate has an `identity` section in
@@ -48,8 +47,8 @@ With "open", the address in the argument `listen` is that listener's, and new me
 class Member:
     """A user of the broker: the coordinator, an operator, a node or a device.
 
-    An operator is a person who uses the CLI fogctl. A node runs the agent, the daemon that takes part in jobs. A device
-    does not, and only sends requests to served models.
+    A node runs the agent, the daemon that takes part in jobs. A device does not, and only sends requests to served
+    models.
     """
 
     name: str

@@ -95,7 +95,7 @@ class LocalFleet:
             backend: What the workers compute with. Tests use "standin", which needs no torch.
             fleet: The fleet's name.
             metrics: Whether the coordinator serves metrics on a free local port, at `metrics_url`.
-            sites: The number of sites (local networks), named site-1 and so on. Each has a mosquitto that is bridged to
+            sites: The number of sites, named site-1 and so on. Each has a mosquitto that is bridged to
                 the cloud's broker, and the agents are assigned to them round-robin. With 0, there is a single broker.
             bridge_port: Given a site and the cloud broker's port, returns the port that the site's bridge connects to,
                 such as that of a proxy.

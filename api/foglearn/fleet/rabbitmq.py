@@ -1,8 +1,8 @@
-"""Writes the files of a RabbitMQ 4 cluster that serves as the MQTT broker of a fleet (a coordinator and its nodes).
+"""Writes the files of a RabbitMQ 4 cluster that serves as the MQTT broker of a fleet.
 
 The setup command `fogctl broker init --rabbitmq` calls it to get one folder for each machine of the cluster. Clients
-log in with a certificate, or with a password if they are devices (clients that only send inference requests) or new
-fleet nodes that have yet to enrol for a certificate.
+log in with a certificate, or with a password if they are devices or new fleet nodes that have yet to enrol for a
+certificate.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ def write_site_folder(
     """Write the folder of one site.
 
     `cloud` is the host:port of the cloud's broker, `acl` is the text of the access list, and `passwords` has the
-    password hash of each device (a client that only sends inference requests).
+    password hash of each device.
     """
     folder = site_path(identities.folder, site)
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -1,8 +1,8 @@
-"""Counts the bytes that a fleet (a coordinator and its nodes) sends through an MQTT broker, for the demo and tests.
+"""Counts the bytes that a fleet sends through an MQTT broker, for the demo and tests.
 
-Traffic is counted by plane, the topic level that gives its kind: `d2d` within a site (the nodes on one local network),
-`to` across sites, `cast` for broadcasts, `node` for nodes' online status and `ctl` for users' requests to the
-coordinator. The topic level after it, the scope, names the destination site of `d2d` and `cast` messages.
+Traffic is counted by plane, the topic level that gives its kind: `d2d` within a site, `to` across sites, `cast` for
+broadcasts, `node` for nodes' online status and `ctl` for users' requests to the coordinator. The topic level after it,
+the scope, names the destination site of `d2d` and `cast` messages.
 """
 
 from __future__ import annotations

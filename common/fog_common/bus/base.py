@@ -1,8 +1,7 @@
 """The interface of the bus, its events, and the configuration of the broker.
 
-The bus is a program's connection to the MQTT broker, over which the agents (one daemon on each node), the coordinator
-and the command line `fogctl` talk to each other. It publishes and subscribes, and passes all events to one handler.
-`mqtt.py` implements it.
+The bus is a program's connection to the MQTT broker, over which the agents, the coordinator and the command line
+`fogctl` talk to each other. It publishes and subscribes, and passes all events to one handler. `mqtt.py` implements it.
 """
 
 from __future__ import annotations

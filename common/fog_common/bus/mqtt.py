@@ -58,7 +58,6 @@ class MqttBus:
     """A `fog_common.bus.base.Bus` over MQTT.
 
     Args:
-        config: How to reach the broker.
         name: The prefix of the client id, for people who read the broker's log.
         on_event: Handles each event, on the bus's thread.
         will: The message that the broker publishes if the connection breaks.

@@ -132,7 +132,7 @@ RADIOS: Final[dict[RadioName, Radio]] = {"lan": ETHERNET, "wifi": WIFI, "old_wif
 def resolve_board(name: BoardName | None, tier: str, idle_w: float | None = None, core_w: float | None = None) -> Board:
     """Return a board from the table, with the given watts overriding its defaults.
 
-    Without a name, the board is a server if the tier (the kind of node) is `cloud`, and a Raspberry Pi 5 otherwise.
+    Without a name, the board is a server if the tier is `cloud`, and a Raspberry Pi 5 otherwise.
     """
     board = BOARDS[name or ("server" if tier == "cloud" else "pi5")]
     return Board(board.idle_w if idle_w is None else idle_w, board.core_w if core_w is None else core_w)

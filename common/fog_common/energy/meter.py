@@ -126,8 +126,7 @@ class EnergyMeter:
         All counters are running totals. One that has fallen is taken to have restarted from zero.
 
         Args:
-            now: The current time in seconds.
-            cpu_seconds: The CPU time of all workers, the processes that run jobs on this node.
+            cpu_seconds: The CPU time of all workers.
             sent_bytes: The bytes that all workers have sent.
             received_bytes: The bytes that all workers have received.
             agent_totals: The same three counters for the agent itself.

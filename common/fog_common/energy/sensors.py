@@ -1,8 +1,8 @@
 """Lists the supported energy sensors, detects those of this machine, and chooses which ones the agent reads.
 
 A sensor covers the whole "node", the "board" (the machine without its GPUs), or only the GPUs ("cards"). Without any
-sensor, the agent (this machine's daemon) estimates its energy use from CPU time and traffic. Detecting a sensor yields
-its reader, the object that takes the readings.
+sensor, the agent estimates its energy use from CPU time and traffic. Detecting a sensor yields its reader, the object
+that takes the readings.
 """
 
 from __future__ import annotations

@@ -79,7 +79,6 @@ class FileFetch:
         """Prepare a download.
 
         Args:
-            now: The current time.
             store: Where the file is written.
             file: The digest and the size of the file.
             sender: What error messages call the sender.

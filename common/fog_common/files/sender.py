@@ -57,8 +57,6 @@ class ChunkSender:
         """Handle a payload from a receiver, and return the payloads that answer it.
 
         Args:
-            now: The current time.
-            receiver: Identifies the receiver.
             payload: A query, or a frame of the current chunk's transfer.
             read: Reads the requested bytes.
             max_payload_bytes: The largest message that the sender's broker takes, or 0 if there is no limit.

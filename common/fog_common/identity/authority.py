@@ -1,4 +1,4 @@
-"""The certificate authority (CA) of a fleet, that is of a coordinator with its nodes.
+"""The certificate authority (CA) of a fleet.
 
 A certificate gives its holder's name as the common name, and the holder's kind (node, operator, broker and so on) as
 the organisational unit.

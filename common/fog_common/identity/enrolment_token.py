@@ -1,7 +1,7 @@
 """The enrolment token with which a node joins a fleet, and the one-time credentials derived from its secret.
 
-A fleet is a coordinator with its nodes. `fogctl enroll` prints the token as one line of text. With it, the new node
-logs in at the MQTT broker as a one-time user, and asks the coordinator for a certificate. This module does no I/O.
+`fogctl enroll` prints the token as one line of text. With it, the new node logs in at the MQTT broker as a one-time
+user, and asks the coordinator for a certificate. This module does no I/O.
 """
 
 from __future__ import annotations

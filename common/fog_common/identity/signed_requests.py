@@ -1,8 +1,8 @@
 """Signed requests from an operator to the coordinator, and replies that only that operator can decrypt (ADR 38).
 
-An operator is a user who manages nodes and jobs, and `session` identifies one of that user's connections. A request
-carries a recent timestamp that the coordinator has issued, called its *stamp*, which proves that the signature is
-fresh. To *seal* a reply is to encrypt and sign it. This module does no I/O.
+`session` identifies one of an operator's connections. A request carries a recent timestamp that the coordinator has
+issued, called its *stamp*, which proves that the signature is fresh. To *seal* a reply is to encrypt and sign it. This
+module does no I/O.
 """
 
 from __future__ import annotations

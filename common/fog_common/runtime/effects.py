@@ -1,4 +1,4 @@
-"""The effects (requests for I/O) that a host returns, and the messages that hosts exchange.
+"""The effects that a host returns, and the messages that hosts exchange.
 
 A *host* runs the tasks of one job on one node. It does no I/O. Its *shell*, which is the worker process or the
 simulator, does that on its behalf. Tensors appear only as refs.
@@ -38,7 +38,7 @@ RESULT_ADDRESSEE: Final = "@coordinator"
 
 
 class Compute(Struct, frozen=True):
-    """Run an op (a named tensor computation) for a task.
+    """Run an op for a task.
 
     `epoch` identifies the instance of the task. The op's result is ignored if the task has rolled back in the meantime.
     """

@@ -1,16 +1,14 @@
 """The contract between a task's state machine and the host, the part of a job's worker process that runs it.
 
-A task is one instance of a role in a job, such as the server or a trainer. Its logic is a pure state machine, which
-receives events and returns commands:
+A task's logic is a pure state machine, which receives events and returns commands:
 
     class Server(Machine):  # the fields are the entire state
         def step(self, event: Event, now: float) -> list[Command]: ...
 
 A machine never touches sockets, clocks, threads or logs, so the same machine runs live and in the simulator. It does
-not see tensors either, except through `RunOpWithArgument`. It holds refs to them, and asks the host to run ops (named
-tensor computations) on those refs. `now` is job time in seconds, which is stored in each checkpoint and continues from
-there after a restore. All randomness is a function of (seed, slot, training step), where a slot is a numbered share of
-the training data.
+not see tensors either, except through `RunOpWithArgument`. It holds refs to them, and asks the host to run ops on those
+refs. `now` is job time in seconds, which is stored in each checkpoint and continues from there after a restore. All
+randomness is a function of (seed, slot, training step), where a slot is a numbered share of the training data.
 
 Terms:
 
@@ -117,7 +115,7 @@ Ref = Blob | Handle
 
 
 class RowMessage(Struct, frozen=True):
-    """Base class of messages that carry raw rows (training examples) of a node's data.
+    """Base class of messages that carry raw rows of a node's data.
 
     Hosts pass them on only if the nodes consent (see `fog_common.wire.data.consent`).
     """
@@ -466,7 +464,6 @@ class Machine(Struct, kw_only=True):
         """Handle one event.
 
         Args:
-            event: What has happened.
             now: The job time in seconds.
 
         Returns:

@@ -6,9 +6,9 @@ layout, in which `view` is the version number of the job's placement of tasks th
     magic | cipher | key id | salt | incarnation | view | counter | encrypted frame | tag
 
 Each sender encrypts with a *subkey*, which is derived from the job's key, the cipher, the sender's name, its
-incarnation (a number that rises with each restart) and the salt. A new random salt is drawn for every connection. The
-counter is the nonce. It never goes back within a process, and no other process has the same salt, so no nonce is used
-twice with one subkey. The header and the topic are authenticated as associated data.
+incarnation and the salt. A new random salt is drawn for every connection. The counter is the nonce. It never goes back
+within a process, and no other process has the same salt, so no nonce is used twice with one subkey. The header and the
+topic are authenticated as associated data.
 
 An *ingress user* is a client that sends requests to a served model, and may run several *sessions* at once. It holds
 only a key that is derived for it, and not the job's key.

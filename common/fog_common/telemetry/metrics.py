@@ -1,9 +1,8 @@
 """Defines every Prometheus metric that the coordinator exports, and maps what the nodes report to those metrics.
 
 Each node runs an agent, and one worker process for each job. A worker runs the job's *tasks*, each of which has a
-*role* such as server or trainer. The *root* is the task whose checkpoints make a round final. Agents and workers report
-plain dicts of counters and gauges. The names of those are defined here too, and the `add_*` functions turn them into
-samples.
+*role* such as server or trainer. Agents and workers report plain dicts of counters and gauges. The names of those are
+defined here too, and the `add_*` functions turn them into samples.
 
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.

@@ -1,4 +1,4 @@
-"""Reliable transfer of messages and their blobs (large byte strings, such as weights) between nodes over MQTT.
+"""Reliable transfer of messages and their blobs between nodes over MQTT.
 
 It uses chunks, acknowledgements and retries. Nothing in this package does I/O. Read `endpoint.py` first.
 """

@@ -1,4 +1,4 @@
-"""Reassembles an incoming blob (a large byte string, such as model weights) from its chunks, and hashes it.
+"""Reassembles an incoming blob from its chunks, and hashes it.
 
 The sender first announces the blob in an *offer*, whose `ManifestEntry` gives its digest, its size, its chunk size and
 the number by which its chunks refer to it. The digest is normally a BLAKE3 hash. A blob that is sent only once may

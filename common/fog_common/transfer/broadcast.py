@@ -1,8 +1,8 @@
 """Sends one message reliably to many peers, by publishing each of its frames (MQTT payloads) once for all of them.
 
-The first frame is the *offer*, which announces the message. Its blobs (large byte strings, such as weights) follow in
-chunks. Each peer has a `BlobFlow` for each blob, which tracks the received and the lost chunks as bit masks. A *window*
-is the number of frames that may be unacknowledged.
+The first frame is the *offer*, which announces the message. Its blobs follow in chunks. Each peer has a `BlobFlow` for
+each blob, which tracks the received and the lost chunks as bit masks. A *window* is the number of frames that may be
+unacknowledged.
 
 The sender goes at the pace of a quorum of the peers, so that a few slow ones do not hold up the rest. A silent peer,
 which has yet to answer a request for its state (`probing`), does not count. Lost frames are *repaired* afterwards. A

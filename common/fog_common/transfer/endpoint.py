@@ -1,8 +1,8 @@
 """Reliable delivery of messages and their blobs between nodes, over a bus (an MQTT broker) that may lose frames.
 
-A *host* runs one job's tasks (its server or trainers, say) on one node, and owns one endpoint. A *message* has a body
-and may name *blobs*, which are immutable byte strings such as model weights. A *frame* is one payload on the bus. The
-endpoint does no I/O, so both the live host and the simulator drive it:
+A *host* runs one job's tasks on one node, and owns one endpoint. A *message* has a body and may name *blobs*, which are
+immutable byte strings such as model weights. A *frame* is one payload on the bus. The endpoint does no I/O, so both the
+live host and the simulator drive it:
 
     endpoint.send(now, to, content, key)        # the message's blobs must be in the blob table
     endpoint.on_frame(now, route, payload)      # any received payload; `route` is its parsed topic
@@ -187,7 +187,6 @@ class Endpoint:
             job: The job, which is part of the broadcast topics.
             incarnation: Must be higher than that of any earlier endpoint at this address.
             blobs: The blob table, which is shared with the host.
-            limits: The sizes, windows and timeouts.
             address_of: Returns the reply address of a node that may send messages here, and None for any other node. By
                 default no node may. The receivers of this endpoint's messages can always acknowledge them. Call
                 `on_table_changed` when its answers change.
@@ -234,10 +233,9 @@ class Endpoint:
         """Set the header fields of all future offers, which the receiving hosts interpret.
 
         Args:
-            now: The current time.
             view: The view of this host's job table. If it is newer, messages that were refused as stale are offered
                 again.
-            root_safe_label: The round or step of the newest checkpoint of the root, the task that leads the job, that
+            root_safe_label: The round or step of the newest checkpoint of the root that
                 is known to be safely stored.
             rollbacks: How often the root has gone back to an older checkpoint.
             lag_of: Returns by how many views a receiving node's table may be behind, because those views changed
@@ -251,8 +249,6 @@ class Endpoint:
         """Send a message to one host.
 
         Args:
-            now: The current time.
-            to: The receiver.
             content: The message. Its blobs must be in the blob table.
             key: Identifies the message in `MessageAcked`, `MessageRefused` and `cancel`.
             defer_s: Seconds for which the blobs are held back, because another host may deliver them. The message
@@ -270,8 +266,8 @@ class Endpoint:
     ) -> None:
         """Publish a message once for all hosts that run a task of one role, such as all trainers.
 
-        `scope` is the site (the local network) of the members, or "all". `MessageAcked` comes once for each member. The
-        errors are those of `send`.
+        `scope` is the site of the members, or "all". `MessageAcked` comes once for each member. The errors are those of
+        `send`.
         """
         self._now = now
         topic = topics.BROADCAST.format(
@@ -585,7 +581,7 @@ class Endpoint:
         """Return the topic for an address, and the *plane* under which the traffic is counted.
 
         The plane is "d2d" (device to device) within a site, and otherwise "up" or "down" in the order of the nodes'
-        tiers (thing, edge, fog, cloud). Raises WireError if the address makes no valid topic.
+        tiers. Raises WireError if the address makes no valid topic.
         """
         # A client's session is named USER~SESSION, and its topic has only the user.
         receiver, _, _ = to.node.partition(topics.SESSION_SEPARATOR)

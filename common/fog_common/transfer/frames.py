@@ -13,7 +13,7 @@ reliability is end to end.
 
 The sender of a frame is named in its topic, which the broker's access rules protect. No frame says where its answer
 should go. Each frame carries an *incarnation*, which rises when its sender is restarted. The *job table* is the
-coordinator's list of where a job's tasks (its server and trainers, say) run, and its version number is the *view*.
+coordinator's list of where a job's tasks run, and its version number is the *view*.
 
 Integers are little-endian. A chunk's CRC covers the content first and then the header, so that the sender reads the
 content only once for all receivers. In other frames it covers the bytes after the header. The frames of a *sealed* job
@@ -86,8 +86,8 @@ class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     `view` is the version of the sender's job table, and `seq` the message's number in its stream. The topic names only
     nodes, so `sender` and `to` say who on those nodes sends and receives the message.
 
-    The *root* is the task whose checkpoints make a round final, such as the server. `root_safe_label` is the round or
-    step of the root's newest checkpoint that, as far as the sender knows, is safely stored.
+    `root_safe_label` is the round or step of the root's newest checkpoint that, as far as the sender knows, is safely
+    stored.
     """
 
     incarnation: NonNegativeInt

@@ -1,9 +1,9 @@
 """What the receiver of a reliable message protocol over MQTT keeps for each sender (a *peer*).
 
-A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs (byte strings such
-as model weights). Small blobs travel inside the offer, and have the number 0 in the manifest. The others follow in
-chunks, which are collected in a `BlobAssembly`. Messages are numbered within a *stream*. The receiver reports the
-status of messages and blobs in Acks, and a sender can ask for an Ack with a *probe*.
+A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs. Small blobs travel
+inside the offer, and have the number 0 in the manifest. The others follow in chunks, which are collected in a
+`BlobAssembly`. Messages are numbered within a *stream*. The receiver reports the status of messages and blobs in Acks,
+and a sender can ask for an Ack with a *probe*.
 
 A message is *pending* while it waits for blobs, and *parked* while it waits for the host (the code that runs the job on
 this node) to accept or refuse it.
@@ -167,7 +167,7 @@ class IncomingBlobIndex:
 
 
 class IncomingPeer:
-    """Everything that the receiver holds for one incarnation (one run of the process) of one sender."""
+    """Everything that the receiver holds for one incarnation of one sender."""
 
     __slots__ = (
         "_blob_index",

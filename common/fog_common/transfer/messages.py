@@ -1,8 +1,8 @@
 """The types in the interface of an endpoint, which sends and receives messages reliably over MQTT.
 
-Its user is the *host*, which runs one job's tasks (its server or trainers, say) on one node. A message has a body and
-may name *blobs*, which are immutable byte strings such as model weights, kept in a blob table that the two share. A
-message is announced in an *offer*, and large blobs follow in chunks. Each of these is one *frame*, or MQTT payload.
+Its user is the *host*, which runs one job's tasks on one node. A message has a body and may name *blobs*, which are
+immutable byte strings such as model weights, kept in a blob table that the two share. A message is announced in an
+*offer*, and large blobs follow in chunks. Each of these is one *frame*, or MQTT payload.
 
 The *job table* is the coordinator's list of where the job's tasks run, and its version number is the *view*.
 """
@@ -31,8 +31,7 @@ STALE_VIEW: Final = "stale_view"
 class Address(Struct, frozen=True):
     """The address of an endpoint.
 
-    `site` is the node's local network, and `tier` is thing, edge, fog or cloud. `kind` is the last level of the topic
-    on which the endpoint receives, such as `bulk~digits` for the job `digits`.
+    `kind` is the last level of the topic on which the endpoint receives, such as `bulk~digits` for the job `digits`.
     """
 
     node: str
@@ -108,7 +107,7 @@ class BlobMeta(Struct, frozen=True, array_like=True):
 class MessageContent(Struct, frozen=True):
     """A message from a task or a host.
 
-    `to` is a task, a role (such as trainer) for a broadcast to all its tasks, or `@host` for the receiving host itself.
+    `to` is a task, a role for a broadcast to all its tasks, or `@host` for the receiving host itself.
     """
 
     sender: str

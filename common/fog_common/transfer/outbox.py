@@ -57,8 +57,7 @@ class Outbox:
     ) -> None:
         """Create an empty outbox.
 
-        `incarnation` is a number that rises with each restart of this sender. `route_to` returns the topic for an
-        address, and the *plane*, the direction under which its traffic is counted.
+        `route_to` returns the topic for an address, and the *plane*, the direction under which its traffic is counted.
         """
         self._blob_table = blob_table
         self.limits = limits

@@ -125,8 +125,7 @@ class OutgoingBlob:
     def frame(self, index: int, limits: TransferLimits, incarnation: int, window: int) -> bytes:
         """Return the frame of a chunk. The last frame is cached, because several receivers often need it in turn.
 
-        `incarnation` is a number that rises with each restart of the sender. The receiver acknowledges after half of
-        `window` frames.
+        The receiver acknowledges after half of `window` frames.
         """
         if (index, window) != self._cached_key:
             offset = index * self.chunk_bytes

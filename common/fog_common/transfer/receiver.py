@@ -6,8 +6,7 @@ follow in chunks. What does not fit into an offer travels as an extra blob, the 
 Acks, which also grant a *window* of unacknowledged frames (MQTT payloads). A *probe* asks for an Ack.
 
 Complete messages go to the *host*, which runs one job on this node. Its *job table* lists the nodes that may send, and
-the table's version number is the *view*. A sender's *incarnation* is a number that rises with each of its restarts. A
-*source* is the `IncomingPeer` that holds the state for one sender.
+the table's version number is the *view*. A *source* is the `IncomingPeer` that holds the state for one sender.
 """
 
 from __future__ import annotations
@@ -213,7 +212,6 @@ class Receiver:
             incarnation: That of this endpoint.
             blobs: The blob table, which holds complete blobs by their digest (name). It is shared with the host.
             limits: The sizes, windows and timeouts. `limits.sealed` says whether frames are encrypted.
-            counters: The endpoint's counts of events.
             reject: Counts a dropped frame, given its sender and the reason.
             route_to: Returns the topic for an address, and the plane (the direction under which traffic is counted).
             address_of: Returns the address of a node that may send messages here, and None for any other node.

@@ -1,8 +1,7 @@
 """Keeps what a receiver has of the blobs of dropped messages, so that a transfer resumes if they are sent again.
 
-A blob is a large byte string, such as model weights, named by its digest. A partly received one is a `BlobAssembly`,
-and a complete one is a memoryview. Nothing here expires with time, because a sending peer may be away for any length of
-time. A blob is evicted once the peer has moved on to other blobs.
+A partly received one is a `BlobAssembly`, and a complete one is a memoryview. Nothing here expires with time, because a
+sending peer may be away for any length of time. A blob is evicted once the peer has moved on to other blobs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The sending half of the protocol that delivers messages and tensors reliably over MQTT QoS 0.
 
 It works for a host, the part of a worker process that runs a job's tasks, and sends to peers, which are the hosts on
-other nodes. A message has a small body and may refer to blobs, which are byte strings named by their digest. An *offer*
-frame carries the body, lists the blobs, and includes the small ones (*inline*). Larger blobs follow in *chunks*. The
-peer answers with Acks, and a *probe* asks a silent peer for one. A window limits the frames that await an Ack.
+other nodes. A message has a small body and may refer to blobs. An *offer* frame carries the body, lists the blobs, and
+includes the small ones (*inline*). Larger blobs follow in *chunks*. The peer answers with Acks, and a *probe* asks a
+silent peer for one. A window limits the frames that await an Ack.
 
 A *flow* is one blob on its way to one peer, and a *pass* is the broadcast of one blob to all members of a group.
 """
@@ -43,7 +43,7 @@ class Sender:
        If an Ack shows that the offer was lost, the message is queued again.
     3. Known to the peer. The remaining chunks are sent, and the sender waits for the decision of the peer's host.
     4. Finished. It was accepted, refused or cancelled, and leaves the outbox. A message that was refused for a stale
-       view (the version number of the job's placement) stays, and is queued again when `set_header` brings a newer one.
+       view stays, and is queued again when `set_header` brings a newer one.
 
     Only an Ack frees space in a window. Silence alone never causes a retransmission. It causes a probe, with
     exponential backoff, and the answer shows what was lost. Chunks in flight never block a connection's next offer for

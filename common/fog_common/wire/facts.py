@@ -1,7 +1,7 @@
 """The measured and configured properties ("facts") of nodes, and the links between nodes.
 
 Agents report them, and the coordinator uses them to decide where a job's tasks run and to predict what that costs.
-Compute costs are given per op, which is one tensor computation such as training or evaluating a model.
+Compute costs are given per op.
 """
 
 from __future__ import annotations

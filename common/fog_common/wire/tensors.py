@@ -1,4 +1,4 @@
-"""Reads and writes tensors in the safetensors format, for files and for blobs (byte strings that nodes exchange).
+"""Reads and writes tensors in the safetensors format, for files and for blobs.
 
 A blob has 8 bytes for the header's length, a JSON header, and then the raw little-endian buffers. A header looks like
 this:

@@ -11,7 +11,7 @@ A node's inbox is the set of topics addressed to it. The last level, the *kind*,
   of any job.
 - `reply~{session}` and `bulk~{session}`: replies and frames for one session of fogctl, the command-line client.
 - `files` and `files~{session}`: files that the coordinator stores, such as models (see `fog_common.files`).
-- `infer~{model}` and `answer~{model}`: inference requests of devices (MQTT clients that run no agent), and the replies.
+- `infer~{model}` and `answer~{model}`: inference requests of devices, and the replies.
 - `feedback~{model}`: the true labels that devices send for earlier requests.
 - `enrol`: the messages of a node that joins (see `fog_common.wire.security.enrolment`).
 - `probe`: an empty message from the coordinator to itself, which tests its link.

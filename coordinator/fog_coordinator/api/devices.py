@@ -1,8 +1,7 @@
 """The coordinator's handlers for operators' requests to list, add and revoke devices (ADR 34).
 
-A device, such as a sensor, is a user of the MQTT broker that runs no agent and only sends inference requests. Like a
-node, it has a *record* of what operators have set for it: the tier "thing" (the smallest kind of machine), its site
-(its local network), and the right "infer".
+Like a node, it has a *record* of what operators have set for it: the tier "thing" (the smallest kind of machine), its
+site, and the right "infer".
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Builds the summary and the full status of a job, which the coordinator shows to operators. It changes nothing.
 
-A task without data has a negative slot. A task's `incarnation` is 0 if no worker runs it. An `entry` is a job together
-with its parsed job file, round history and counters, and `core` is the coordinator's whole state.
+A task without data has a negative slot. A task's `incarnation` is 0 if no worker runs it.
 
 Some fields of the replies keep older names: `why` is the reason for the state, `headline` the primary metrics,
 `numbers` a round's metrics, `buddies` the holders of checkpoint replicas, `own_models` the personalised models, and

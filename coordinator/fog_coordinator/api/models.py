@@ -2,8 +2,7 @@
 
 A reference (`ref`) such as `digits:3` names one version of a model. A file is uploaded first, and then *pushed* to make
 it a version, whose `source` it is. It may be a model, a Python module, or base (pretrained) weights. A pushed model
-must pass a *check*, in which a child process converts it to ONNX. An *export* is a version as ONNX files of one
-precision.
+must pass a *check*, in which a child process converts it to ONNX.
 """
 
 from __future__ import annotations

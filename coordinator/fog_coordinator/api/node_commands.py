@@ -1,8 +1,8 @@
 """The coordinator's handlers for requests to enrol, drain, remove, configure and revoke a node (ADR 35).
 
-A node's *record* is what operators have set for it: its tier (thing, edge, fog or cloud), its site (its local network)
-and its rights, such as the right to aggregate. A request grants the rights in `rights` and withdraws those in
-`without`. An *open fleet* accepts nodes that have no record. This module also builds the certificate revocation list.
+A node's *record* is what operators have set for it: its tier, its site and its rights, such as the right to aggregate.
+A request grants the rights in `rights` and withdraws those in `without`. An *open fleet* accepts nodes that have no
+record. This module also builds the certificate revocation list.
 """
 
 from __future__ import annotations

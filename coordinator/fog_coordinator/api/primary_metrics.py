@@ -2,7 +2,7 @@
 
 The job file and its method (the algorithm, such as FedAvg) name them, and the API calls them the `headline`. An `entry`
 is a job together with its parsed job file and its round history. A round's record holds its metrics in `numbers`, and a
-metric's `most` is its largest possible value. A Learner is training code that the user supplies.
+metric's `most` is its largest possible value.
 """
 
 from __future__ import annotations

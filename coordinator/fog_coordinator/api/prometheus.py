@@ -2,12 +2,10 @@
 
 A node that has left keeps `fog_node_up 0` and the time when it was last seen. Its other series disappear once it has
 missed three reports. Jobs are shown until some minutes after their end, so that their last values are scraped. Counters
-are shown as the journal, the coordinator's database, has them (`persisted_…`), so a scrape writes nothing and a crash
-never makes a counter fall.
+are shown as the journal has them (`persisted_…`), so a scrape writes nothing and a crash never makes a counter fall.
 
-An `entry` is a job together with its round history and counters. An *assignment* places one of the job's tasks on a
-node, and the *root* is the task that closes the rounds, such as the FedAvg server. Some metric names keep older words:
-"headline" is a job's primary metric, "letters" are messages, and "view" is the version of a job's placement.
+Some metric names keep older words: "headline" is a job's primary metric, "letters" are messages, and "view" is the
+version of a job's placement.
 """
 
 from __future__ import annotations
@@ -474,7 +472,7 @@ def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float
 
 
 def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
-    """Return the ops (named computations) of the job's method, or none if this version cannot read the job's file."""
+    """Return the ops of the job's method, or none if this version cannot read the job's file."""
     try:
         return entry.method.ops
     except ConfigError:

@@ -1,8 +1,8 @@
 """Describes the problems that secure aggregation causes or leaves open in a job, each as a sentence with a remedy.
 
 The coordinator shows them in the job's status. The nodes under one aggregator (a *cluster*) are divided into *groups*,
-and only the sum of each group's updates is revealed. A *row* is one training example. An `entry` is a job together with
-its parsed job file and round history, in which each record holds its metrics in `numbers`.
+and only the sum of each group's updates is revealed. Each record of a job's round history holds its metrics in
+`numbers`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _exposure_problems(entry: JobEntry) -> list[str]:
 def _hidden_metric_problems(entry: JobEntry) -> list[str]:
     """Warn about evaluation metrics that no round has, although the first evaluation should have been reported.
 
-    Jobs with a Learner, the user's own training code, are covered by `primary_metrics.missing_metric_problems`.
+    Jobs with a Learner are covered by `primary_metrics.missing_metric_problems`.
     """
     file = entry.file
     history = entry.history

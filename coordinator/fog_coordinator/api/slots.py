@@ -1,9 +1,8 @@
 """Reports on each slot of a job: its training rows and classes, its participation in rounds, and its local evaluation.
 
-A *slot* is one node's numbered part of the job's data. The job's `roster` lists the node of each slot, and the
-assignment of a task without data has a negative slot. The values come from the nodes, so an implausible one is treated
-as unknown. An `entry` is a job together with its parsed job file and round history. A round's record holds its metrics
-in `numbers`, and a metric's `most` is its largest possible value.
+The job's `roster` lists the node of each slot, and the assignment of a task without data has a negative slot. The
+values come from the nodes, so an implausible one is treated as unknown. A round's record holds its metrics in
+`numbers`, and a metric's `most` is its largest possible value.
 
 In the coordinator's replies, `rating` is the slot's value of the job's first primary metric, `rated_round` is the round
 of that evaluation, `unchosen` counts the rounds for which the slot was not sampled, and `lack` is the reason why a

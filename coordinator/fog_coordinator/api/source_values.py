@@ -2,7 +2,7 @@
 
 A *source* is one *view* (a set of features) of the data. It is held by one node in a numbered *slot*; tasks without
 data have a negative slot. The task that closes the job's rounds reports the values among each round's metrics
-(`numbers`). An `entry` is a job together with its parsed job file, round history and counters.
+(`numbers`).
 """
 
 from __future__ import annotations

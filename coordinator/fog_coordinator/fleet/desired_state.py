@@ -3,15 +3,14 @@
 The protocol is level-triggered: a Desired describes the node's whole desired state, so a missed one does no harm. It is
 sent when its content changes, and repeated at most every `resend_s` until the node's heartbeat confirms it.
 
-A job's *table* is its placement of tasks (such as a server and trainers) on nodes, and the *view* is the table's
-version. A Desired carries only the node's *excerpt* of each table, the rows that it needs. A long excerpt is sent as a
-delta from the one that the node has confirmed. Each table has a MAC, by which the coordinator recognises it when a node
-sends it back. That lets a coordinator that has lost its journal (its database) *adopt* the job from its nodes.
+A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. A Desired carries only the
+node's *excerpt* of each table, the rows that it needs. A long excerpt is sent as a delta from the one that the node has
+confirmed. Each table has a MAC, by which the coordinator recognises it when a node sends it back. That lets a
+coordinator that has lost its journal *adopt* the job from its nodes.
 
 A *sealed* job encrypts its messages end to end. Its tables come with a *grant* that carries the job's key, and each new
-key begins an *epoch*. An *incarnation* is the sequence number of a job's worker process on a node. `job_table` is not a
-placement: it holds an `entry` for every job, with the job's history and parsed job file. A *namesake* is a job on a node
-that has the id of an entry, but was submitted at another time.
+key begins an *epoch*. `job_table` is not a placement: it holds an `entry` for every job, with the job's history and
+parsed job file. A *namesake* is a job on a node that has the id of an entry, but was submitted at another time.
 """
 
 from __future__ import annotations
@@ -433,7 +432,7 @@ class DesiredStateTracker:
     def _payload_limit(self, job: Job) -> int:
         """Return the size of the largest message that passes all of the job's brokers, or 0 if there is no limit.
 
-        Each site (local network) may have its own broker. The cloud's counts too, because the result arrives there.
+        Each site may have its own broker. The cloud's counts too, because the result arrives there.
         """
         nodes = job.participants()
         return min_known_limit(
@@ -615,10 +614,7 @@ class DesiredStateTracker:
         return SendToNode(node.node, node.profile.site, desired)
 
     def _desired_job(self, now: float, job: Job, node: str, base: TableExcerpt | None) -> DesiredJob:
-        """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have.
-
-        The root is the task that closes the job's rounds, such as the FedAvg server.
-        """
+        """Build one job's part of a node's Desired. `base` is the excerpt that the node is known to have."""
         excerpts = self._excerpts(job)
         excerpt = excerpts.excerpt_for(node)
         history = self._job_table[job.id].history

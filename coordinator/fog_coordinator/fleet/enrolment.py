@@ -1,10 +1,9 @@
 """The coordinator's side of enrolling nodes: one-time keys, the certificates issued for them, and renewal (ADR 36).
 
-An operator asks for an enrolment token for each new node, and chooses its tier (thing, edge, fog or cloud) and its site
-(its local network). `fogctl` prints the token as a command line to run on the node, which the messages below call the
-node's "line". The API and the journal, the coordinator's database, call a token a "ticket". A *sealed* job encrypts its
-messages end to end, using these certificates. This module does no I/O: it queues journal rows and messages as
-*effects*, which its caller performs in order.
+An operator asks for an enrolment token for each new node, and chooses its tier and its site. `fogctl` prints the token
+as a command line to run on the node, which the messages below call the node's "line". The API and the journal call a
+token a "ticket". A *sealed* job encrypts its messages end to end, using these certificates. This module does no I/O: it
+queues journal rows and messages as *effects*, which its caller performs in order.
 """
 
 from __future__ import annotations
@@ -87,8 +86,8 @@ class Enrolments:
     ) -> None:
         """Load the tokens from the journal's `tables`.
 
-        `fleet_state` is the coordinator's state of its fleet, that is of all its nodes. `admit_node` stores a node's
-        record, which holds the tier, the site and the rights that operators have given it.
+        `fleet_state` is the coordinator's state of its fleet. `admit_node` stores a node's record, which holds the
+        tier, the site and the rights that operators have given it.
         """
         self._fleet_state = fleet_state
         self._audit = audit
@@ -226,7 +225,7 @@ class Enrolments:
         )
 
     def _name_refusal(self, name: str) -> str | None:
-        """Return why no node may have this name, or None. A device is a client that only queries served models."""
+        """Return why no node may have this name, or None."""
         record = self._fleet_state.node_table.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"

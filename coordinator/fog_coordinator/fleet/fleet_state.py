@@ -1,8 +1,7 @@
 """The coordinator's state of all jobs and nodes, and the few operations by which events change it.
 
-A job's *table* is its placement of tasks on nodes, one *assignment* for each task, and the *view* is the table's
-version. To *reconcile* a job is to bring its table up to date, and *admission* starts the jobs that wait for nodes. A
-job is *placed* while it occupies nodes. `Desired` is the message that tells a node what to run.
+To *reconcile* a job is to bring its table up to date, and *admission* starts the jobs that wait for nodes. A job is
+*placed* while it occupies nodes. `Desired` is the message that tells a node what to run.
 
 The *journal* is the durable copy of this state, stored as *rows*. This module does no I/O: it queues rows and messages
 as *effects*, which its caller performs in order. `job_table` holds an `entry` for every job, with the job's log and
@@ -95,7 +94,7 @@ class FleetState:
 
         `nonce` identifies this process, `rules` holds the timeouts and limits, and `check_job` parses a job's spec.
         `secret` is the key for the MACs of the job tables. `nodes` has the tier, site and rights of the nodes and
-        devices (clients that only send inference requests) in the configuration file.
+        devices in the configuration file.
         """
         self.rules = rules
         self.check_job = check_job
@@ -313,7 +312,6 @@ class FleetState:
         """Schedule an update of a placed job's table.
 
         Args:
-            now: The coordinator's time.
             job: The job. Nothing is scheduled unless it is placed.
             node: The node that has changed, or '' if only time has passed. None means that anything may have changed,
                 so that all assignments are examined.

@@ -67,10 +67,10 @@ def current_deployment(job: Job, node: str, now: float) -> Deployment | None:
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
     """Return the deployment of an entry, as if the model were not split.
 
-    `active` answers requests. During a rollout (the job's switch to another version), `standby` is loaded too, as the
-    candidate or the rollback target. With `shadow` it gets copies of the requests, and with `falls_back` it answers if
-    `active` cannot be loaded. `stable` is the job's version, if this node runs another one. A new `attempt` number
-    makes the node retry versions that have failed.
+    `active` answers requests. During a rollout, `standby` is loaded too, as the candidate or the rollback target. With
+    `shadow` it gets copies of the requests, and with `falls_back` it answers if `active` cannot be loaded. `stable` is
+    the job's version, if this node runs another one. A new `attempt` number makes the node retry versions that have
+    failed.
     """
     if serving.rollout is None:
         return Deployment(serving.model, serving.active.release(node), task=task)

@@ -1,9 +1,8 @@
 """Lets nodes that come online late take part in a training job that the coordinator has already placed.
 
 A newcomer needs a slot, one node's numbered part of the training data; `job.roster` lists the node of each slot. It
-takes over an abandoned slot or gets a new one. An assignment records the node of one task, which is one running
-instance of a role such as trainer. `entry` holds the job together with its parsed job file and training method. This
-module does no I/O.
+takes over an abandoned slot or gets a new one. An assignment records the node of one task. `entry` holds the job
+together with its parsed job file and training method. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -79,8 +78,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     """Give a node the first open slot whose model fits its memory, and remove that slot from `open_slots`.
 
     If there is none, the node gets a new slot, provided that nodes bring their own data and the job allows it. In a job
-    with several models, a group is the set of slots that train one of them. The caller must then raise the job's view,
-    the version number of its placement.
+    with several models, a group is the set of slots that train one of them. The caller must then raise the job's view.
 
     Returns:
         A line for the job's log, or '' if the node got no slot.

@@ -1,8 +1,7 @@
 """Carries out an operator's order to revoke a node, which bars it from the system and removes it from its jobs.
 
-Each of those jobs gets a new placement table (the assignments of its tasks to nodes) with a higher version number, its
-view, so that the other nodes refuse the revoked one. See ADR 35. This module does no I/O: messages and database writes
-are queued in `fleet_state.effects`.
+Each of those jobs gets a new placement table with a higher version number, its view, so that the other nodes refuse the
+revoked one. See ADR 35. This module does no I/O: messages and database writes are queued in `fleet_state.effects`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Validates the personalised models that reach the coordinator with the result of a federated job.
 
-There is one for each slot, a node's numbered part of the training data. The result names each by a Blob, which holds
-the digest of a file. An invalid model is dropped without affecting the others. A *layout* is a digest of the names,
-types and shapes of a model's tensors. This module does no I/O.
+There is one for each slot. The result names each by a Blob, which holds the digest of a file. An invalid model is
+dropped without affecting the others. A *layout* is a digest of the names, types and shapes of a model's tensors. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ def validate_personalised_models(
     """Return each slot's personalised model, or the reason why it has none.
 
     Args:
-        entry: The job, with its parsed job file.
         reported: The models as the job's root task (the one that delivers the result) has reported them, by slot.
         shared: The weights of the model that all nodes share.
         contents: The received files, by digest.

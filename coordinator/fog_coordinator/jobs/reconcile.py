@@ -1,9 +1,8 @@
 """Keeps the placement of each job in line with the state of its nodes, and decides when a job can begin.
 
-A job's *table* lists the assignments of its tasks to nodes, and the *view* is the table's version number. Reconciling
-brings the table up to date after nodes have come, gone or begun to leave. A job begins after its *preflight*, the check
-of data, code and resources that each worker makes. An `entry` holds a job with its parsed job file and this process's
-bookkeeping. This module does no I/O.
+Reconciling brings the table up to date after nodes have come, gone or begun to leave. A job begins after its
+*preflight*, the check of data, code and resources that each worker makes. An `entry` holds a job with its parsed job
+file and this process's bookkeeping. This module does no I/O.
 """
 
 from __future__ import annotations

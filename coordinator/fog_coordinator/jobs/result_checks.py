@@ -60,8 +60,6 @@ def result_problem(
     """Return why a result is refused, as text for a user, or None if it is valid.
 
     Args:
-        now: The coordinator's time.
-        entry: The job.
         reason: Why the job has failed according to its root, or '' if it has succeeded.
         metrics: The final metrics.
         rounds: The round records that came with the result.

@@ -6,7 +6,7 @@ it.
 
 A job may name a *parent*, the version that it retrains, and a *base*, a set of pretrained weights. Its code may be
 *shipped*, that is, stored by the coordinator and sent to the nodes: a module that builds the model, or a project (a
-folder of code) with a Learner, the user's own training code, or with an aggregation strategy. This module does no I/O.
+folder of code) with a Learner, or with an aggregation strategy. This module does no I/O.
 """
 
 from __future__ import annotations

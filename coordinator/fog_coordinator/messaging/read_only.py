@@ -1,10 +1,9 @@
 """Handles the broker's messages while the coordinator's database, the journal, cannot be written (ADR 56).
 
 This replaces the normal Exchange, which passes messages to the core (the coordinator's state and logic) and collects
-effects (I/O for the caller to perform). The core is freshly built from the journal and decides nothing, so it shows
-nothing that a restart would lose. To the nodes the coordinator looks down: they keep their round records and results,
-and send them again later. The coordinator listens to them only so that operators can see which are online. This module
-does no I/O.
+effects. The core is freshly built from the journal and decides nothing, so it shows nothing that a restart would lose.
+To the nodes the coordinator looks down: they keep their round records and results, and send them again later. The
+coordinator listens to them only so that operators can see which are online. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -116,7 +115,7 @@ class ReadOnlyExchange(Exchange):
                 super()._dispatch_node_message(now, route, message)
 
     def _request_announcement(self, now: float, name: str, site: str = "") -> None:
-        """Ask a node to announce itself, at each site (local network) where it may be."""
+        """Ask a node to announce itself, at each site where it may be."""
         self._effects += [
             SendToNode(name, candidate_site, Identify())
             for candidate_site in self._unknown_nodes.sites_to_ask(now, name, self._core.node_table, site)

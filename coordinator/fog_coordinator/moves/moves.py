@@ -150,7 +150,7 @@ def _head_restarts_slowly(job: Job, assignment: Assignment, node: Node, rules: R
 
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
-    """Give a task with data whose node has changed site (local network) a parent in the aggregation tree there.
+    """Give a task with data whose node has changed site a parent in the aggregation tree there.
 
     Nothing changes if the job has no cluster heads, names its parents, or forms its tree automatically.
     """

@@ -40,9 +40,6 @@ def update_table(
     """Bring the job's table up to date, and raise its view if anything has changed.
 
     Args:
-        now: The coordinator's time.
-        job: A placed job.
-        rules: The coordinator's timeouts.
         busy: Maps each occupied node to the other job that occupies it.
         assignments: The assignments that may have to change. All others must be live, with no move or timeout pending.
 

@@ -209,7 +209,6 @@ def choose_replica_holders(
     site.
 
     Args:
-        job: The job, with its current holders.
         is_usable: Whether a node runs a live task of the job.
         may_hold_replica: Whether a node may hold the replica of a task of the given role, such as server.
         refusers: For each task, the nodes that did not keep its replicas. They are chosen last.

@@ -251,7 +251,7 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
 
 
 def _disk_refusal(node: Node, job: Job) -> Refusal | None:
-    """Refuse a node with too little disk for the root (the aggregating task), unless it has its checkpoints already."""
+    """Refuse a node with too little disk for the root, unless it has its checkpoints already."""
     free_bytes = free_disk_bytes(node)
     if free_bytes is None or node.node in job.checkpoints.get(job.root, {}):
         return None

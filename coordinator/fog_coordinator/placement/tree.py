@@ -111,7 +111,6 @@ def plan_tree(
     Args:
         topology: The job's `topology` section. The heads that `parents` names are used whatever `usable` and
             `max_clusters` say.
-        nodes: All known nodes, by name.
         usable: The nodes that may head a cluster.
         root: The node of the job's root task.
         max_clusters: How many clusters each node may head, where that is limited.

@@ -441,7 +441,7 @@ class PlanSearch:
         )
 
     def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
-        """Return the memory of the job's worker, the process that runs all its tasks on this node."""
+        """Return the memory of the job's worker."""
         needs = [
             _task_bytes(option, task)
             for task in self.tasks

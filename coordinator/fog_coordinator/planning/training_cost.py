@@ -1,8 +1,8 @@
 """Models the seconds, joules and bytes of one training step on given nodes, so that placements can be compared.
 
 A training method's `Requirements` describe a repeating cycle of phases, phases that run `beside` the cycle's first one,
-and phases that occur once a `round`. In a phase, all tasks of one role (such as trainer) compute, may write
-checkpoints, and may send to another role:
+and phases that occur once a `round`. In a phase, all tasks of one role compute, may write checkpoints, and may send to
+another role:
 
 - A phase takes as long as the slowest task that is waited for: ops x overhead + FLOPs / speed + checkpoints + transfer.
   An op is one call of a tensor computation.

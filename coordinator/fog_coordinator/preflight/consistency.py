@@ -3,7 +3,7 @@
 The coordinator does this with the workers' reports before training begins, and again for each worker that joins late.
 The facts are the meaning of columns and labels, the input scaling, the public data (`data.public`) and the initial
 weights. A layout is a digest of the names, shapes and types of a model's arrays. `job.spec` is the job file as plain
-values. A job with a Learner, the user's own training code, is checked in `learners.py` instead.
+values. A job with a Learner is checked in `learners.py` instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Evaluates what workers report to the coordinator about a job's Learner, the user's own training code.
+"""Evaluates what workers report to the coordinator about a job's Learner.
 
 Before training begins, they must agree on the shared arrays (the weights that are exchanged) and on the frozen base
 (the weights that are not trained), and they report measured costs. The layout is a digest of the arrays' names, shapes

@@ -2,8 +2,8 @@
 
 An assignment places one task of the job on a node. A task that trains has a slot, its numbered part of the training
 data, and `job.roster` lists the node of each slot. Those tasks form clusters, each aggregated by a cluster head or by
-the root, the job's top aggregator. Secure aggregation sums the updates of a cluster in groups, and a node may limit its
-row share: the fraction of the training rows behind such a sum that are its own.
+the root. Secure aggregation sums the updates of a cluster in groups, and a node may limit its row share: the fraction
+of the training rows behind such a sum that are its own.
 """
 
 from __future__ import annotations

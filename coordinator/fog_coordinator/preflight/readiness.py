@@ -1,8 +1,7 @@
 """Decides whether a placed job can start: which nodes it still waits for, and what problems they report. Does no I/O.
 
-Preflight is the check of data, code and resources that each worker makes before the job starts. A job is placed once
-each of its tasks has an assignment to a node. A task without data is "movable", and `job.roster` lists the nodes that
-hold the data.
+A job is placed once each of its tasks has an assignment to a node. A task without data is "movable", and `job.roster`
+lists the nodes that hold the data.
 """
 
 from __future__ import annotations

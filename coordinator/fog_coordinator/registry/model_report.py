@@ -1,7 +1,6 @@
 """Makes the report on a model from the last evaluation of its job. Does no I/O.
 
-The numbers come from nodes, so one that is not plausible counts as unknown. An `entry` is a job together with its
-parsed job file, its method and its history of rounds.
+The numbers come from nodes, so one that is not plausible counts as unknown.
 """
 
 from __future__ import annotations

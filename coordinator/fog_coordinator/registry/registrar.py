@@ -233,7 +233,7 @@ class Registrar:
 
 
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
-    """Return the version's model card, with the Learner (the user's model code) that this export job ran."""
+    """Return the version's model card, with the Learner that this export job ran."""
     requested = registered_model(entry.file)
     if version.card is None or requested is None or requested.card is None:
         return version.card

@@ -1,4 +1,4 @@
-"""Encodes and loads the records of model versions in the journal, the coordinator's database. Does no I/O.
+"""Encodes and loads the records of model versions in the journal. Does no I/O.
 
 A running coordinator also keeps a copy of each record beside the model files, so that the model registry survives the
 loss of the journal. Storage format 1 had no registry. A record of format 2 has the fields of format 3, except `format`.

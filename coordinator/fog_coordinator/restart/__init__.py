@@ -1,4 +1,4 @@
-"""What a coordinator does if its journal (its database) is lost, out of date, damaged or in an earlier format.
+"""What a coordinator does if its journal is lost, out of date, damaged or in an earlier format.
 
 Read `adoption.py` first.
 """

@@ -1,9 +1,8 @@
-"""Adoption: recovers jobs from the nodes after the coordinator's journal (its database) was lost or rolled back.
+"""Adoption: recovers jobs from the nodes after the coordinator's journal was lost or rolled back.
 
-A job's *table* is its placement, and the *view* is the table's version. The table has one row per task, which is a
-`Peer` on the wire and an `Assignment` in the coordinator. A task is *live* while a worker runs it, and a worker's
-*incarnation* rises with each of its starts. Nodes keep the tables that they were sent, and can send them back. A
-`JobEntry` is the coordinator's own record of a job. This module does no I/O.
+The table has one row per task, which is a `Peer` on the wire and an `Assignment` in the coordinator. A task is *live*
+while a worker runs it, and a worker's *incarnation* rises with each of its starts. Nodes keep the tables that they were
+sent, and can send them back. A `JobEntry` is the coordinator's own record of a job. This module does no I/O.
 
 **Training jobs.** Few nodes have the full table (ADR 23). If none of them sends it within `TABLE_TIMEOUT_S`, a partial
 table from another node replaces the corresponding rows of the coordinator's older one. A job that the coordinator does
@@ -540,7 +539,7 @@ def _authority_sort_key(table: DesiredJob) -> tuple[int, bool]:
 def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
     """Merge a part of a newer table into an older full one, under a new view.
 
-    Return None if the slots (the numbered parts of the training data) would have a gap.
+    Return None if the slots would have a gap.
     """
     rows = {peer.task: peer for peer in (*old.tasks, *partial_table.tasks)}
     slots = {peer.slot for peer in rows.values() if peer.slot >= 0}

@@ -1,4 +1,4 @@
-"""Converts the rows of the journal, the coordinator's database, from earlier format versions. Does no I/O.
+"""Converts the rows of the journal from earlier format versions. Does no I/O.
 
 A job of version 1 is recognised by its field `top`, the highest incarnation of its workers, and each of its rounds by
 the field `bytes`. The stored field `seats` holds a job's assignments of tasks to nodes.

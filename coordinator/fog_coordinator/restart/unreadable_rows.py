@@ -1,4 +1,4 @@
-"""Filters out the rows that cannot be decoded from the journal, the coordinator's database.
+"""Filters out the rows that cannot be decoded from the journal.
 
 The coordinator can then start without them, and tells the operator what is missing.
 """

@@ -1,8 +1,7 @@
 """The coordinator's audit log, which records who changed something, saw examples or was refused. It does no I/O.
 
-The last MAX_ENTRIES entries are kept, each as a row of the journal (the coordinator's database). Writes go into the
-`EffectQueue`, and the caller carries them out. An entry's `verb` is the request's command, and its subject is what the
-command acted on.
+The last MAX_ENTRIES entries are kept, each as a row of the journal. Writes go into the `EffectQueue`, and the caller
+carries them out. An entry's `verb` is the request's command, and its subject is what the command acted on.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ class BrokerUsers:
     One batch is awaited at a time. After a reconnection or a timeout the broker's state is unknown, so the next batch
     only lists.
 
-    The desired state is not in the journal, the coordinator's database. Callers set it again whenever the coordinator
-    reloads its state. Only `remove` unblocks a user, so a lost journal unblocks nobody.
+    The desired state is not in the journal. Callers set it again whenever the coordinator reloads its state. Only
+    `remove` unblocks a user, so a lost journal unblocks nobody.
 
     `managed` says whether the coordinator is configured to manage the broker's users. If not, nothing is sent and
     nothing is confirmed. `nonce` identifies this instance in batch ids.

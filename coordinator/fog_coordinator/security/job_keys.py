@@ -1,9 +1,8 @@
 """The keys of sealed (end-to-end encrypted) jobs, and the nodes that may have them. This module does no I/O.
 
-No key is in the journal, the coordinator's database. Each coordinator process derives its own keys, so neither a lost
-nor a restored journal can bring back a key that a removed node knows. Within a process, a job gets a new key and a new
-view (the revision number of its placement) whenever it loses a member, a node that may have the key. The
-design is in docs/design/adr/0037-each-job-is-sealed-with-one-shared-key.md.
+No key is in the journal. Each coordinator process derives its own keys, so neither a lost nor a restored journal can
+bring back a key that a removed node knows. Within a process, a job gets a new key and a new view whenever it loses a
+member, a node that may have the key. The design is in docs/design/adr/0037-each-job-is-sealed-with-one-shared-key.md.
 
 A job's table is the DesiredJob that tells a node what to run. Its vocabulary is the words in the description of the
 model's inputs, such as class names, which are encrypted with a separate key. To wrap a key means to encrypt it for one

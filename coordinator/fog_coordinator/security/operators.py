@@ -1,4 +1,4 @@
-"""Role-based access control for operators, the users who send requests to the coordinator. It does no I/O."""
+"""Role-based access control for operators. It does no I/O."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Tracks the revoked names of nodes and operators, and the certificates that each name has had.
 
 Access is granted by name, and a thief may hold certificates that the coordinator has never seen. A revoked name
-therefore stays revoked. Names and certificates are stored in the journal, the coordinator's database. This module does
-no I/O, and queues its writes as effects for the caller to carry out.
+therefore stays revoked. Names and certificates are stored in the journal. This module does no I/O, and queues its
+writes as effects for the caller to carry out.
 """
 
 from __future__ import annotations

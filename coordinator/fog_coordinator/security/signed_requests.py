@@ -1,10 +1,9 @@
 """Authenticates operators' requests without trusting the MQTT broker, and seals (encrypts) the replies (ADR 38).
 
-Operators are the users of the command-line client fogctl. A signed request has a proof: the operator's certificate, a
-signature, and a timestamp that this coordinator has issued, which limits how long it can be replayed. Within that time,
-a repeated write (a request that needs more than the role "read") gets the stored reply and has no further effect. A
-fleet (a coordinator and its nodes) is sealed if it encrypts its jobs end to end. It then accepts no unsigned writes or
-downloads of files. This module does no I/O.
+A signed request has a proof: the operator's certificate, a signature, and a timestamp that this coordinator has issued,
+which limits how long it can be replayed. Within that time, a repeated write (a request that needs more than the role
+"read") gets the stored reply and has no further effect. A fleet is sealed if it encrypts its jobs end to end. It then
+accepts no unsigned writes or downloads of files. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Lets operators (the fleet's users) send inference requests directly to the nodes of serving jobs. Does no I/O.
+"""Lets operators send inference requests directly to the nodes of serving jobs. Does no I/O.
 
 A job runs as tasks, each assigned to a node. The tasks that take requests have a slot, a number from 0 up. They accept
-requests only from the users in the job's `ingress` table, which maps each user to the roles (kinds of task) that it may
-address. Nodes learn of a change with the job's next view, the next revision of its placement. A user is added once,
-however many sessions and requests it has.
+requests only from the users in the job's `ingress` table, which maps each user to the roles that it may address. Nodes
+learn of a change with the job's next view, the next revision of its placement. A user is added once, however many
+sessions and requests it has.
 """
 
 from __future__ import annotations
@@ -48,8 +48,6 @@ class InferenceAccess:
         """Admit the user to the jobs that serve a model, and return the tasks to which it can send requests.
 
         Args:
-            now: The current time.
-            user: The operator's name.
             request: Names the model, and optionally a version and a node.
             certificate_holder: The holder of the certificate with which the user signed the request, if any.
 

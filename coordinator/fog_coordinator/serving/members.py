@@ -2,8 +2,8 @@
 
 Every eligible node that the job file selects gets an assignment, a task of the job to run, whenever it appears. It
 keeps the assignment while it is offline, because it may still answer local requests. If the job sets `nodes.count`, a
-spare node replaces one that is being drained, refuses the job or stays offline for long. A job with sources (cameras and
-sensors) takes only nodes that have one of them, and a node that loses its last one leaves.
+spare node replaces one that is being drained, refuses the job or stays offline for long. A job with sources takes only
+nodes that have one of them, and a node that loses its last one leaves.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def assign_first_nodes(
 def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
     """Add those of `nodes` that may join, and remove the members that the job may no longer use.
 
-    All changes are published in a single new view (revision of the job's placement).
+    All changes are published in a single new view.
     """
     job, file, node_table = entry.job, entry.file, fleet_state.node_table
     members = [

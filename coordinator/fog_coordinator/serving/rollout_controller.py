@@ -1,9 +1,9 @@
 """Drives rollouts, which switch a serving job to another model version. Does no I/O.
 
 The decisions are made by the state machine `Rollout`. This module feeds it the latest reports of the job's nodes
-(`job.roster`), writes its decisions to the journal (the coordinator's database) and publishes them to the nodes. That
-happens in sweeps, the coordinator's periodic passes, and never on a heartbeat. Each such update of a rollout is a step.
-The interval between two steps grows with the job's number of nodes, so that the average cost stays constant.
+(`job.roster`), writes its decisions to the journal and publishes them to the nodes. That happens in sweeps, the
+coordinator's periodic passes, and never on a heartbeat. Each such update of a rollout is a step. The interval between
+two steps grows with the job's number of nodes, so that the average cost stays constant.
 """
 
 from __future__ import annotations
@@ -63,8 +63,7 @@ class RolloutController:
     These invariants hold:
 
     - A job has one rollout at a time, and sweeps step it only while the job is running.
-    - Changes go through `edit_rollout`, which journals and publishes them. A new phase raises the job's view, the
-      revision number of its placement.
+    - Changes go through `edit_rollout`, which journals and publishes them. A new phase raises the job's view.
     - A sweep leaves a job alone while a node may hold a newer placement table of it than the journal does.
     - The rollout is stored with its job, so it continues after a coordinator restart. The controller itself holds only
       timings and request counts, and downtime does not count as elapsed time.

@@ -1,15 +1,14 @@
 """Chooses the helper nodes for split inference. Does no I/O.
 
-In split inference a model is cut into segments of consecutive blocks of layers. An entry is a node that takes requests,
-and a helper computes a later segment for it. Each has an assignment, which places a task of the job on the node.
-Entries are numbered by their slot and listed in `job.roster`. Helpers have the slot -1, and a role (kind of task) that
-is "free": bound to no particular node.
+In split inference a model is cut into segments of consecutive blocks of layers. Each entry or helper has an assignment,
+which places a task of the job on the node. Entries are numbered by their slot and listed in `job.roster`. Helpers have
+the slot -1, and a role that is "free": bound to no particular node.
 
 Each entry has a few helpers, so that their speeds and links can be measured, and they are ready when the model is cut
 differently: first the best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to
 high. Unless the job's `placement` section sets constraints, a helper is of a higher tier than its entry, and is either
-in the same site (local network) or a fog or cloud node. An entry that is too small for the model may also use the nodes
-of its own tier and site.
+in the same site or a fog or cloud node. An entry that is too small for the model may also use the nodes of its own tier
+and site.
 """
 
 from __future__ import annotations

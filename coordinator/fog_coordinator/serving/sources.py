@@ -1,7 +1,7 @@
 """Decides which nodes can feed a served model from their sources, and words the reasons why others cannot.
 
-A source is a camera or a sensor. A job only names its sources and the broker for its events, and a node announces the
-names that its agent.yaml has. Each node reads those of the job's sources that it has. This module does no I/O.
+A job only names its sources and the broker for its events, and a node announces the names that its agent.yaml has. Each
+node reads those of the job's sources that it has. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Chooses the helpers and the chains of one entry in split inference, from the latest reports. Does no I/O.
 
-An entry is a node that takes requests, and helpers compute later blocks (groups of layers) of the model for it. Each
-runs one task of the job. A chain is the sequence of tasks that a request passes, with the blocks that each computes. A
-hop is its step to a helper, and a cut the point in the model at which that happens. An entry has one current chain per
-model version. The version's export is its ONNX form, whose `borders` has one item per block, by the block's name.
+Each entry or helper runs one task of the job. A chain is the sequence of tasks that a request passes, with the blocks
+that each computes. A hop is its step to a helper, and a cut the point in the model at which that happens. An entry has
+one current chain per model version. The version's export is its ONNX form, whose `borders` has one item per block, by
+the block's name.
 
 - The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best chain replaces
   it at once.
@@ -380,8 +380,8 @@ class CutChooser:
     def _load_failure(self, task: str, version: int) -> str | None:
         """Return why a helper cannot fetch or load the version, or None.
 
-        A failure is remembered for RETRY_S, or until the next rollout attempt or the next incarnation (start) of the
-        helper's worker.
+        A failure is remembered for RETRY_S, or until the next rollout attempt or the next incarnation of the helper's
+        worker.
         """
         node = self._node_of(task)
         assignment = self._job.assignment_of(task)

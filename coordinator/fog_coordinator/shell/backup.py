@@ -1,9 +1,9 @@
 """`fog-coordinator backup`, which writes state, configuration and keys to one tar.gz while the coordinator may run.
 
-The state is the journal (the coordinator's database), the jobs' results and the files of the model registry. The
-archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal refers
-to it, and deletes it only after that reference is gone. If the same files exist before and after the journal is copied,
-they are therefore consistent with the copy. Otherwise the backup starts again.
+The state is the journal, the jobs' results and the files of the model registry. The archive holds `backup.json` first,
+then `state/` and `config/`. The coordinator stores a file before its journal refers to it, and deletes it only after
+that reference is gone. If the same files exist before and after the journal is copied, they are therefore consistent
+with the copy. Otherwise the backup starts again.
 """
 
 from __future__ import annotations

@@ -8,10 +8,8 @@ For example:
 Every key has a default, and its docstring says what it does. An unknown key or an invalid value is an error that names
 the file, the line and the key.
 
-The docstrings speak of the journal, which is the coordinator's database, and of the registry, which holds the versions
-of models. A sealed job is encrypted end to end. A job runs as tasks on nodes, and a data slot is one node's numbered
-part of its training data. Operators are the users of the command-line client fogctl, and devices are clients that only
-send inference requests. A node's tier is thing, edge, fog or cloud, and its site is its local network.
+The docstrings speak of the journal, and of the registry, which holds the versions of models. A sealed job is encrypted
+end to end.
 """
 
 from __future__ import annotations

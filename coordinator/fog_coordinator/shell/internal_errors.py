@@ -1,7 +1,6 @@
 """Logs the coordinator's faults (unexpected exceptions), and isolates the user or job that keeps causing them.
 
-The core is the object that holds the coordinator's state and makes its decisions. After a fault it is replaced by a new
-one, which is loaded from the journal, the coordinator's database.
+After a fault it is replaced by a new one, which is loaded from the journal.
 """
 
 from __future__ import annotations

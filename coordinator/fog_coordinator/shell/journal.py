@@ -1,4 +1,4 @@
-"""The journal, the database that holds the coordinator's durable state. It uses SQLAlchemy Core, by default on SQLite.
+"""The journal. It uses SQLAlchemy Core, by default on SQLite.
 
 Each row consists of key columns and a msgpack body. Only the coordinator's core, its in-memory state and logic,
 interprets the body. Several coordinators can share a journal in PostgreSQL, where only the holder of a lease may write.

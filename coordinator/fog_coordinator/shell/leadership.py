@@ -1,8 +1,8 @@
 """The life cycle of a coordinator's process, which alternates between standing by and leading.
 
-Coordinators that share a journal (their database) in PostgreSQL elect a leader by a lease in it. For each term of
-leadership the process builds a `Core`, which holds the state and makes the decisions, and a `Service`, the event loop
-that connects the core to the MQTT broker, the journal and the file stores.
+Coordinators that share a journal in PostgreSQL elect a leader by a lease in it. For each term of leadership the process
+builds a `Core`, which holds the state and makes the decisions, and a `Service`, the event loop that connects the core
+to the MQTT broker, the journal and the file stores.
 """
 
 from __future__ import annotations

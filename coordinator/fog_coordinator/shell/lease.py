@@ -1,4 +1,4 @@
-"""Leader election among the coordinators that share a journal (their database) in PostgreSQL (ADR 69).
+"""Leader election among the coordinators that share a journal in PostgreSQL (ADR 69).
 
 Only the database's clock decides when a lease expires. The holder measures the lease from the moment before it sent its
 request, so it stops acting before another coordinator can begin.

@@ -1,9 +1,8 @@
 """`fog-coordinator migrate`, which prepares a single coordinator's state for use by a leader and a standby.
 
-It copies the journal (the coordinator's database) from SQLite to PostgreSQL, and the stored files, such as models, from
-the local state folder to a shared folder or S3 bucket. Meanwhile it holds the leader's lease, so that no coordinator
-starts to use the destination. The source is kept. The journal is copied last and in one transaction, so an interrupted
-migration can be repeated.
+It copies the journal from SQLite to PostgreSQL, and the stored files, such as models, from the local state folder to a
+shared folder or S3 bucket. Meanwhile it holds the leader's lease, so that no coordinator starts to use the destination.
+The source is kept. The journal is copied last and in one transaction, so an interrupted migration can be repeated.
 """
 
 from __future__ import annotations

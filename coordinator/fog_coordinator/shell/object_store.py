@@ -1,7 +1,7 @@
 """The store of files, such as models, that a leading coordinator shares with its standby.
 
-It is a shared folder or an S3 bucket, in which each file is named by its BLAKE3 digest. Each fleet (a coordinator and
-its nodes) has its own subfolder or prefix. S3 is accessed with the library obstore.
+It is a shared folder or an S3 bucket, in which each file is named by its BLAKE3 digest. Each fleet has its own
+subfolder or prefix. S3 is accessed with the library obstore.
 """
 
 from __future__ import annotations

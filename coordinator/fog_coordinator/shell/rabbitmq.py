@@ -1,4 +1,4 @@
-"""Manages the MQTT users of a fleet (a coordinator and its nodes) through RabbitMQ's management API (ADR 68).
+"""Manages the MQTT users of a fleet through RabbitMQ's management API (ADR 68).
 
 RabbitMQ turns a topic into a routing key, with `.` for `/` and `*` for `+`, and matches that against a regular
 expression. It checks a subscription's filter, not each message. A user without topic permissions may use every topic,
@@ -47,8 +47,8 @@ RESOURCE_PERMISSIONS: Final = {
 def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
     """Return the topic permissions of a "node", "device", "operator" or "coordinator".
 
-    A device is a client that only sends inference requests. Each user may publish only under its own name, and reads
-    the topics addressed to it. RabbitMQ fills in `{username}`. After the fleet's prefix, the topics are:
+    Each user may publish only under its own name, and reads the topics addressed to it. RabbitMQ fills in `{username}`.
+    After the fleet's prefix, the topics are:
 
         d2d/SITE/RECEIVER/SENDER/KIND    a message within a site (device to device)
         to/SITE/RECEIVER/SENDER/KIND     a message to another site, or to or from the coordinator

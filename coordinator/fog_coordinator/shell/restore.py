@@ -1,7 +1,7 @@
 """`fog-coordinator restore`, which unpacks a backup into staging folders, checks it, and then moves it into place.
 
-A backup is a gzipped tar archive. It has a manifest that describes it, then `state/` with the journal (the
-coordinator's SQLite database) and the stored files, and possibly `config/`. Restoring never overwrites anything.
+A backup is a gzipped tar archive. It has a manifest that describes it, then `state/` with the journal and the stored
+files, and possibly `config/`. Restoring never overwrites anything.
 """
 
 from __future__ import annotations

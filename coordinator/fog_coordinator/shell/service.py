@@ -159,9 +159,8 @@ class Service:
     ) -> None:
         """Set up the service, in read-only mode if the journal cannot be written.
 
-        `fleet` is the name of the deployment. `make_core` builds a new core from the journal's tables.
-        `start_model_check` starts a check of a model whose outcome arrives in the inbox. `offset_s` returns the wall
-        clock's time minus `clock`.
+        `make_core` builds a new core from the journal's tables. `start_model_check` starts a check of a model whose
+        outcome arrives in the inbox. `offset_s` returns the wall clock's time minus `clock`.
         """
         self._fleet = fleet
         self._serves_metrics = serves_metrics

@@ -2,8 +2,8 @@
 
 The files, such as models, are named by their digest. The core, which makes the coordinator's decisions, works on the
 folder. A background thread copies in both directions, so a slow or unreachable store does not block the core. The
-journal (the coordinator's database) refers to a file only once `is_shared` is true for it. Only the leader, the
-coordinator that holds the lease, writes to the store or deletes from it.
+journal refers to a file only once `is_shared` is true for it. Only the leader, the coordinator that holds the lease,
+writes to the store or deletes from it.
 """
 
 from __future__ import annotations

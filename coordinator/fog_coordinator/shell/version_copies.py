@@ -1,4 +1,4 @@
-"""Keeps a copy of each model version's record outside the journal (the coordinator's database), as `NAME.N.json`.
+"""Keeps a copy of each model version's record outside the journal, as `NAME.N.json`.
 
 NAME is the model and N the version's number, which together are the key of the record's row in the journal. The copies
 lie inside the folder of stored model files, so that no backup has the files without their records.

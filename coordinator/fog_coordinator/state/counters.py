@@ -1,10 +1,9 @@
 """The coordinator's totals of the counters that nodes report, which never decrease even if a process restarts.
 
 Each process (a node's agent, or a job's worker there) counts from zero. A total is `base`, the counts of the processes
-that have ended, plus the last values of the live process. The journal, the coordinator's database, stores both together
-with the name of the process. After a restart of the coordinator, a live process therefore adds only what it has counted
-since. A worker process is named by its incarnation, a number that rises each time the worker is started. This module
-does no I/O.
+that have ended, plus the last values of the live process. The journal stores both together with the name of the
+process. After a restart of the coordinator, a live process therefore adds only what it has counted since. A worker
+process is named by its incarnation. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether the coordinator can read and write its journal (its database), and so which API requests it can answer."""
+"""Whether the coordinator can read and write its journal, and so which API requests it can answer."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The effects, descriptions of I/O, that the coordinator's core returns instead of doing that I/O itself.
 
 The core holds the coordinator's state and makes its decisions. Its caller (`fog_coordinator.shell` or the simulator)
-performs the effects one at a time, in order. The *journal* is the coordinator's durable database, made of tables of
-keyed rows, and the *file store* is its folder of files that are named by their digest.
+performs the effects one at a time, in order.
 """
 
 from __future__ import annotations

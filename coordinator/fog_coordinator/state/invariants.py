@@ -1,8 +1,7 @@
 """Invariants of the coordinator's jobs that hold after every event. Tests and fault-injection runs check them.
 
-A job's *table* lists its assignments of tasks to nodes, and the *view* is the table's version. A task is *live* while it
-has an incarnation, the non-zero number of the worker process that runs it. A *slot* is one node's numbered part of the
-data, and `roster` has the node of each slot. The job's *clock* counts the time for which it has run.
+A task is *live* while it has an incarnation, the non-zero number of the worker process that runs it. `roster` has the
+node of each slot. The job's *clock* counts the time for which it has run.
 
 If a model is served split across nodes, an *entry* task takes requests, and passes them along a *chain* of *helpers*,
 which compute later blocks of the model. A `JobEntry` is unrelated to that: it is a job together with its history.

@@ -1,7 +1,7 @@
 """Formats the problems that nodes report, for a job's status and log.
 
-Problems that several nodes share are merged into one line. A text that names a task (such as `trainer-2`) or a slot
-(one node's numbered part of the training data) can be given the name of the node behind it.
+Problems that several nodes share are merged into one line. A text that names a task (such as `trainer-2`) or a slot can
+be given the name of the node behind it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The state of the retraining loops, as the journal (the coordinator's database) stores it.
+"""The state of the retraining loops, as the journal stores it.
 
-A *loop* retrains a served model as labels arrive. A *cycle* is one training together with its rollout, the switch of
-the serving nodes to the new version. The decisions are made in `fog_coordinator.retraining`.
+A *loop* retrains a served model as labels arrive. The decisions are made in `fog_coordinator.retraining`.
 """
 
 from __future__ import annotations

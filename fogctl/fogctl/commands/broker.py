@@ -1,9 +1,8 @@
-"""`fogctl broker` sets up an MQTT broker for a fleet (a coordinator and its nodes) on a local network.
+"""`fogctl broker` sets up an MQTT broker for a fleet on a local network.
 
 `init` writes the files for the broker and its users, and prints the commands to run on each machine. A "member" is any
-user of the broker: the coordinator, an operator (a person who uses fogctl), a node (a machine that runs an agent) or a
-device (a client that only queries served models). A node has a tier (thing, edge, fog or cloud) and a site (its local
-network). Jobs are "sealed" if their messages are encrypted end to end, which needs certificates.
+user of the broker: the coordinator, an operator (a person who uses fogctl), a node or a device. A node has a tier and a
+site. Jobs are "sealed" if their messages are encrypted end to end, which needs certificates.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and can stay for more.
 
-The fleet is a coordinator and several agents, each of which stands for one node. Nodes have a tier (such as edge or
-cloud) and a site (a local network), and with --sites each site gets its own broker. `fogctl sim` reuses the functions
-that summarise a run.
+The fleet is a coordinator and several agents, each of which stands for one node. Nodes have a tier and a site, and with
+--sites each site gets its own broker. `fogctl sim` reuses the functions that summarise a run.
 """
 
 from __future__ import annotations

@@ -85,8 +85,8 @@ def list_(session: Session) -> None:
 def topic_lines(fleet: str, user: str, site: str) -> list[str]:
     """Return lines that show the topics to which a device subscribes and publishes.
 
-    `fleet` is the name of the installation at the broker. A request goes to the inbox, an MQTT topic, of a serving node
-    at the device's own site or at another one. NODE, MODEL and SITE are placeholders for the user to fill in.
+    A request goes to the inbox, an MQTT topic, of a serving node at the device's own site or at another one. NODE,
+    MODEL and SITE are placeholders for the user to fill in.
     """
     same_site_topic, other_site_topic = (
         topics.inbox(fleet, node_site, "NODE", user, site, topics.infer_kind("MODEL")) for node_site in (site, "SITE")

@@ -1,7 +1,7 @@
 """`fogctl doctor` checks this machine, the broker, its access rules and the coordinator, and suggests fixes.
 
-The broker is tested with echoes, which are messages that fogctl sends to its inbox, the MQTT topics addressed to it.
-The "fleet" is the coordinator with its nodes, whereas a "broker node" is one server of a broker cluster.
+The broker is tested with echoes, which are messages that fogctl sends to its inbox, the MQTT topics addressed to it. A
+"broker node" is one server of a broker cluster.
 """
 
 from __future__ import annotations

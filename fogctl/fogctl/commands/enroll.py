@@ -1,8 +1,8 @@
 """`fogctl enroll` prints a command for each new node, with a one-time token that lets it join the fleet.
 
-The fleet is the coordinator with its nodes. With its token, a node logs in to the broker as a one-time user and gets a
-certificate from the coordinator. A "line" is the token as text, or the command that contains it. A node's tier is its
-kind (thing, edge, fog or cloud), and its site is its local network.
+With its token, a node logs in to the broker as a one-time user and gets a certificate from the coordinator. A "line" is
+the token as text, or the command that contains it. A node's tier is its kind (thing, edge, fog or cloud), and its site
+is its local network.
 """
 
 from __future__ import annotations
@@ -142,8 +142,6 @@ def issue_enrolment_tokens(
     """Ask the coordinator to enrol nodes, and wait until their tokens work.
 
     Args:
-        client: The connection to the coordinator.
-        request: The nodes to enrol.
         host: The address at which the nodes reach the broker. If empty, the client's own address for it is used.
 
     Returns:

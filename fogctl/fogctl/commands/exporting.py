@@ -1,9 +1,9 @@
 """`fogctl model export` converts a version of a model in the coordinator's registry to ONNX.
 
-An "export" is the ONNX files of one precision. The coordinator can write the float32 export of most built-in models. An
-export that needs torch or training data is submitted as a job and runs on a node. That includes models with side heads
-(classifiers for early exits), whose accuracy has to be measured, and those trained by a Learner, the user's own
-training class, whose folder of code is its "project". A version's `card` describes its architecture.
+The coordinator can write the float32 export of most built-in models. An export that needs torch or training data is
+submitted as a job and runs on a node. That includes models with side heads (classifiers for early exits), whose
+accuracy has to be measured, and those trained by a Learner whose folder of code is its "project". A version's `card`
+describes its architecture.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The `fogctl job` commands that report on past rounds: `history`, `compare`, `nodes` and `contributions`.
 
 Each fetches a job's status from the coordinator and prints a part of it. `history` can also copy the rounds to an
-experiment tracker. A "slot" is one node's numbered part of the training data.
+experiment tracker.
 """
 
 from __future__ import annotations

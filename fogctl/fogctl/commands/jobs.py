@@ -2,8 +2,8 @@
 
 A job either trains a model in rounds, or serves one until it is stopped. In a job's status, `serving` is set for the
 second kind, `line` is a summary in one line, `why` is the reason for its state, `digest` is the hash of the trained
-model, and `version` is that model's name in the registry. A Learner is the user's own training class, and its "project"
-is the folder of code that is signed and uploaded with the job.
+model, and `version` is that model's name in the registry. A Learner's "project" is the folder of code that is signed
+and uploaded with the job.
 """
 
 from __future__ import annotations

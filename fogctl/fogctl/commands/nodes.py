@@ -1,8 +1,7 @@
 """`fogctl node` lists, inspects, admits, drains, configures, revokes and removes the nodes of the fleet.
 
-A node is a machine that runs an agent. Its tier is its kind (thing, edge, fog or cloud), its site is its local network,
-and its rights say what it may do besides training on its own data. A task is the part of a job that runs on one node,
-in that job's worker process.
+A node's tier is its kind (thing, edge, fog or cloud), its site is its local network, and its rights say what it may do
+besides training on its own data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`fogctl operator` lists and revokes operators, the users who send requests to the coordinator."""
+"""`fogctl operator` lists and revokes operators."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The experiments themselves are in `fog_lab.papers`, and each cites its paper in `source`. An experiment consists of many
 runs, one for each setting and seed. Finished runs are stored, so that an interrupted command can resume. A "live" run
-uses a fleet (a broker, a coordinator and agents) of real processes on this machine.
+uses a fleet of real processes on this machine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`fogctl sim` runs a job on a simulated fleet (a broker, a coordinator and nodes), in virtual time.
+"""`fogctl sim` runs a job on a simulated fleet, in virtual time.
 
 The protocols, the transfer layer and the coordinator are the production code, and the training is real. Only the
 machines and their links are modelled, and a "local" run leaves those out too. In a job's status, `headline` lists the

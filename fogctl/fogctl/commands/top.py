@@ -1,8 +1,7 @@
-"""`fogctl top` shows the nodes, jobs and traffic of the fleet (a coordinator and its nodes) on one screen.
+"""`fogctl top` shows the nodes, jobs and traffic of the fleet on one screen.
 
 On a terminal the screen is refreshed. Any other output gets one snapshot. Traffic is split into "planes": `up` and
-`down` run between tiers (kinds of node, such as edge and cloud), `d2d` (device to device) stays within a site (a local
-network), and `cast` is broadcasts.
+`down` run between tiers, `d2d` (device to device) stays within a site, and `cast` is broadcasts.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`fogctl topology` shows how nodes are arranged in a tree, in the terminal or as a picture.
 
-The tree is that of one job, or of the whole fleet, that is, all nodes that the coordinator knows.
+The tree is that of one job, or of the whole fleet.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`fogctl ui` serves a web page and an HTTP API for the fleet (the coordinator and its nodes).
+"""`fogctl ui` serves a web page and an HTTP API for the fleet.
 
 The web server passes requests on through a `Gateway`, which is a pool of connections to the coordinator, or a
 simulation. `fogctl demo --ui` and `fogctl sim --ui` start the same server.

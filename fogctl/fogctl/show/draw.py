@@ -1,8 +1,7 @@
 """Draws the tree of a job's tasks, or of all nodes, as text, Graphviz or SVG.
 
 Each entry of the tree is a node, or a task: one participant of a job, such as a trainer or an aggregator, placed on a
-node. Entries are coloured by the node's tier, its kind from "thing" (a small device) up to "cloud". A site is a group
-of nodes that share a local network.
+node. Entries are coloured by the node's tier, its kind from "thing" (a small device) up to "cloud".
 """
 
 from __future__ import annotations

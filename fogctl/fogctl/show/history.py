@@ -60,7 +60,7 @@ def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
 
 
 def extra_learner_metrics(status: JobStatus) -> list[MetricInfo]:
-    """Return the metrics that a Learner (the user's training code) has reported besides the primary metrics.
+    """Return the metrics that a Learner has reported besides the primary metrics.
 
     The names of built-in columns (RESERVED) are left out, except for the evaluation loss. So is ERROR_BAR, the
     uncertainty that privacy noise adds to the accuracy.
@@ -97,8 +97,8 @@ def csv_lines(status: JobStatus) -> list[str]:
 def arrival_order_lines(status: JobStatus) -> list[str]:
     """List the updates of asynchronous rounds in their order of arrival.
 
-    A slot is a numbered part of the job's data. The column "node" names the node that holds the slot now, "turn" is
-    that node's own training iteration, and "from round" is the round whose model it started from.
+    The column "node" names the node that holds the slot now, "turn" is that node's own training iteration, and "from
+    round" is the round whose model it started from.
     """
     node_by_slot = {slot.slot: slot.node for slot in status.slots}
     rows = []

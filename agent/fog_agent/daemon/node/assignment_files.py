@@ -1,8 +1,8 @@
 """Reads and writes the folder `assignments`, from which a node's agent resumes its jobs after a restart.
 
-There is one file for each job's table (its spec and the placement of its tasks on nodes), one for the records of ended
-jobs, one for the revoked operators, and one for the coordinator's term, as in a leader election. Each job has its own
-file, so that forgetting a job needs no write, and works even on a full disk.
+There is one file for each job's table, one for the records of ended jobs, one for the revoked operators, and one for
+the coordinator's term, as in a leader election. Each job has its own file, so that forgetting a job needs no write, and
+works even on a full disk.
 
 A file holds the BLAKE3 digest of its body, followed by the body, which is a `_Body` in msgpack. JSON would not
 guarantee that a table is read back exactly, as it must be to match its MAC (message authentication code).

@@ -1,7 +1,7 @@
 """The state folder of a node's agent, with its lock and the small files that must survive a crash.
 
-These files hold each job's incarnation (the start number of its worker process), its submission time (which tells apart
-jobs of the same name) and, if it serves a model, its HTTP port.
+These files hold each job's incarnation, its submission time (which tells apart jobs of the same name) and, if it serves
+a model, its HTTP port.
 """
 
 from __future__ import annotations

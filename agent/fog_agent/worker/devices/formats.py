@@ -1,8 +1,7 @@
-"""Parses the inference requests that devices (small clients without an agent) send over MQTT, and encodes replies.
+"""Parses the inference requests that devices send over MQTT, and encodes replies.
 
 There are two formats: the JSON that the HTTP server also takes, and a compact binary one (see
-docs/reference/protocols.md). A format object remembers what is needed to reply to one request. A Signature lists the
-served model's inputs and outputs, and a row is one sample of a request. This module does no I/O.
+docs/reference/protocols.md). A format object remembers what is needed to reply to one request. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Passes the MQTT inference requests of devices to the task that serves a model, and sends back replies (ADR 34).
 
-A device is a client of the broker that runs no agent. It sends one plain MQTT message and gets one back. Here it is
-identified by `user`, its login at the broker, which is the sender level of the topic.
+A device sends one plain MQTT message and gets one back. Here it is identified by `user`, its login at the broker, which
+is the sender level of the topic.
 
 A request reaches the task in the same way as an HTTP request, but with a negative request id, while HTTP requests have
 positive ones. The address of a reply is taken only from the table of registered devices, as it is when the reply is

@@ -76,9 +76,6 @@ class EventPublisher:
         broker_name: The broker's name in the agent's configuration.
         broker: How to reach the broker, and under which topics to publish.
         fleet: With the next three names, it identifies the source to Home Assistant.
-        node: The node's name.
-        model: The served model's name.
-        source: The source's name.
         state_dir: The agent's state folder. The queue is outside the job's folder, so that a later job delivers it.
         hold_s: How long a change must last to be an event, or None to publish every answer.
         count_classes: The job's choice among a detector's classes, or nothing for all.

@@ -1,8 +1,7 @@
 """Measures the data drift of the inference requests that one node answers.
 
-A detector collects the sampled rows (the single examples in requests) into windows. It compares each window with a
-*reference*, which is what it has learned to be normal under that model version. The references are kept in a file, so
-that they survive restarts.
+A detector collects the sampled rows into windows. It compares each window with a *reference*, which is what it has
+learned to be normal under that model version. The references are kept in a file, so that they survive restarts.
 """
 
 from __future__ import annotations

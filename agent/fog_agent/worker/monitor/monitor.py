@@ -1,9 +1,8 @@
 """The background thread of a worker that serves a model. It measures drift, counts classes, and captures rows.
 
-A row is one sample of an inference request. To *capture* it is to store its inputs on the node, so that it can be
-labelled and used for retraining. Clients send those labels later, in *feedback* messages. Once a second, the thread
-fetches a sample of the requests that the serving task has answered. No request waits for this thread, and its errors
-never affect a request.
+To *capture* it is to store its inputs on the node, so that it can be labelled and used for retraining. Clients send
+those labels later, in *feedback* messages. Once a second, the thread fetches a sample of the requests that the serving
+task has answered. No request waits for this thread, and its errors never affect a request.
 """
 
 from __future__ import annotations

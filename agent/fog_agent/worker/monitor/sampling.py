@@ -1,8 +1,7 @@
 """Samples the rows that a served model has answered, for drift detection and for capture.
 
-A row is one example in an inference request. To capture it is to store it on the node, so that it can be labelled and
-used for retraining. This module also converts a row's inputs to and from their compact stored form. A model's Signature
-describes its inputs, outputs and classes.
+To capture it is to store it on the node, so that it can be labelled and used for retraining. This module also converts
+a row's inputs to and from their compact stored form. A model's Signature describes its inputs, outputs and classes.
 """
 
 from __future__ import annotations

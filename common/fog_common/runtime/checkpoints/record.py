@@ -234,7 +234,6 @@ class MethodCodec:
         """Check that this version of the method can continue from a checkpoint.
 
         Args:
-            record: The checkpoint.
             blobs: The store with its blobs. If given, the pages of its spool are checked too.
 
         Raises:
@@ -300,7 +299,6 @@ def read(content: bytes, where: str) -> CheckpointRecord:
     """Decode a checkpoint file. In every version it is one msgpack map, whose key `format` gives the version.
 
     Args:
-        content: The bytes of the file.
         where: How error messages should refer to the file.
 
     Raises:

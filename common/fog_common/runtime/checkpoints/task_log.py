@@ -10,7 +10,7 @@ from typing import Protocol
 
 
 class TaskLog(Protocol):
-    """Durable storage for the ops (tensor computations) of one task on one node.
+    """Durable storage for the ops of one task on one node.
 
     The log is never replicated, and does not change when the task rolls back to an older checkpoint. It is deleted with
     the job's other files.

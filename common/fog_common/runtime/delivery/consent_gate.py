@@ -1,4 +1,4 @@
-"""Lets raw data rows (training examples) travel between nodes only if the job and all nodes involved consent.
+"""Lets raw data rows travel between nodes only if the job and all nodes involved consent.
 
 Both the sending and the receiving node check. The job says how far rows may go (`SharingScope`). Each node has *terms*
 (`RowTerms`): allow lists for sending and receiving, and the right to see other nodes' rows (`sees`). The rules

@@ -40,7 +40,6 @@ def add_session_header(session: str, call: int, frame: bytes | bytearray) -> byt
     Args:
         session: The session's id, in 12 hex digits.
         call: The number of the call, which rises. It also tells the call's endpoint apart from earlier ones.
-        frame: The frame to wrap.
     """
     return SESSION_HEADER.pack(MAGIC, bytes.fromhex(session), call) + frame
 

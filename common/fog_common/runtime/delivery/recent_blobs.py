@@ -1,4 +1,4 @@
-"""Keeps the blobs (encoded tensors) of the last messages that a job's worker has received. Does no I/O.
+"""Keeps the blobs of the last messages that a job's worker has received. Does no I/O.
 
 A task that comes back after an outage is often sent its last message again, because the sender cannot tell whether the
 task still has it. If the blobs are still here, they need not cross the link a second time. Only blobs that are named by

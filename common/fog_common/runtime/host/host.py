@@ -199,7 +199,6 @@ class Host:
             incarnation: The number of this worker process among the job's workers on this node, from 1.
             program: The method's machines, messages and options.
             build: Builds the initial machine of a task.
-            refs: The store of values and blobs.
             endpoint: Transfers messages to and from other nodes.
             shelf: The index of the checkpoints on this node's disk.
             gate: Decides whether messages may carry raw data rows. The default allows none.

@@ -7,7 +7,7 @@ depends on the event:
 
 - A message is dropped, and counts as a fault of the node that sent it.
 - A local inference request is refused.
-- The completion of an op (a tensor computation that the machine has requested) is delivered again as a failure.
+- The completion of an op is delivered again as a failure.
 - Any other event ends the task, with the exception as the reason.
 """
 

@@ -86,7 +86,7 @@ class NodeUpdated(Struct, frozen=True, kw_only=True):
 
 
 class NodeRevoked(Struct, frozen=True, kw_only=True):
-    """The reply to `node.revoke`, which bans a node from the fleet (a coordinator and its nodes)."""
+    """The reply to `node.revoke`, which bans a node from the fleet."""
 
     node: str
     jobs: tuple[str, ...]

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 
 class EnrolmentTokenInfo(Struct, frozen=True, kw_only=True):
-    """One node's token, with the tier (the kind of node) and the site (the local network) that it will have."""
+    """One node's token, with the tier and the site that it will have."""
 
     node: str
     tier: str

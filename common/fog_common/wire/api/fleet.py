@@ -1,4 +1,4 @@
-"""The coordinator's replies to operators about single nodes and about the fleet, which is all of its nodes.
+"""The coordinator's replies to operators about single nodes and about the fleet.
 
 Times are seconds of the coordinator's clock. `now` is the time of a reply, and `since` the time at which a node entered
 its state. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is its local network. A node that

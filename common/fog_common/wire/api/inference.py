@@ -12,8 +12,8 @@ from fog_common.wire.types import CipherName
 
 
 class InferenceTarget(Struct, frozen=True, kw_only=True):
-    """A task (one node's part of a serving job) that takes the user's requests now, with its node, the node's local
-    network (`site`) and its kind (`tier`).
+    """A task that takes the user's requests now, with its node, the node's local network (`site`) and its kind
+    (`tier`).
     """
 
     job: str

@@ -1,8 +1,6 @@
 """The coordinator's replies to operators about jobs, and the model card of a job's result.
 
-A job runs as tasks on nodes. Each task has a role, such as `server` or `trainer`, and the *root* is the task at the top
-that closes the rounds. A *slot* is one node's numbered part of the training data. A *view* is a version of the
-placement of tasks on nodes. A *Learner* is training code that the user supplies.
+A job runs as tasks on nodes.
 
 Times are seconds of the coordinator's clock. Replies include `now`, so that `now - since` is a duration. Absent values
 are null. `fogctl --json` prints these fields, with a round's metrics flattened into the round (see `json_form`).
@@ -56,9 +54,8 @@ class MetricInfo(Struct, frozen=True, kw_only=True):
 class SentBytes(Struct, frozen=True, kw_only=True):
     """The payload bytes that a job has sent, by route.
 
-    `up` and `down` run between tiers (the levels thing, edge, fog and cloud), `d2d` (device to device) stays within a
-    site (a local network), `cast` is for broadcasts, and `ctl` is for control messages. `total` is all of these except
-    `ctl`, and `ideal` counts the tensors alone.
+    `up` and `down` run between tiers, `d2d` (device to device) stays within a site, `cast` is for broadcasts, and `ctl`
+    is for control messages. `total` is all of these except `ctl`, and `ideal` counts the tensors alone.
     """
 
     up: int = 0

@@ -1,4 +1,4 @@
-"""The coordinator's replies about operators, the users who send it requests."""
+"""The coordinator's replies about operators."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ class PlannedTask(Struct, frozen=True, kw_only=True):
 
 
 class RowMoveRefusal(Struct, frozen=True, kw_only=True):
-    """The nodes to which one node's training examples (rows) may not move, in a job that moves them, and why."""
+    """The nodes to which one node's training examples may not move, in a job that moves them, and why."""
 
     sender: str
     receivers: tuple[str, ...]

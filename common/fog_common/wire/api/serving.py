@@ -1,7 +1,7 @@
 """The coordinator's replies about serving jobs, which answer inference requests with one model on several nodes.
 
-A model may be split into blocks, which are runs of layers that different nodes compute. A row is one example in a
-request. It ends at an early exit if a small classifier after some block is already confident.
+A model may be split into blocks, which are runs of layers that different nodes compute. A row ends at an early exit if
+a small classifier after some block is already confident.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The part of a job's status that describes its slots. A slot is one node's numbered part of the training data.
+"""The part of a job's status that describes its slots.
 
 A value is null or empty if it is unknown, or if the node withholds it. In field names, `rating` means an evaluation.
 The primary metrics are those by which the job is judged. A peer is a node of a job without a server, such as gossip, in

@@ -22,7 +22,6 @@ def choose_newest_usable(name: str, set_aside: Mapping[int, str], in_use: Collec
     """Choose the newest version that is not set aside.
 
     Args:
-        name: The model.
         set_aside: For each of its versions, why it is set aside, or ''. There must be at least one.
         in_use: The versions that are being served or rolled out. They are never skipped.
 

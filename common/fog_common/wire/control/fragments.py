@@ -126,7 +126,6 @@ class ControlCodec:
         Args:
             sender: The sender that the topic names.
             kind: The last level of the topic.
-            payload: The bytes that have arrived.
 
         Returns:
             The message, or None if parts are still missing or this part is a duplicate.

@@ -1,7 +1,7 @@
 """What a node's heartbeat reports of its network link to the broker, and of the transfers on it.
 
-Operators use it to watch slow links, and metered ones, on which traffic is limited or paid for. The agent is the node's
-daemon, which starts a worker process for each job, and `policy` is a section of its configuration. The design is in
+Operators use it to watch slow links, and metered ones, on which traffic is limited or paid for. `policy` is a section
+of the agent's configuration. The design is in
 docs/design/adr/0072-heartbeats-are-deltas-and-nodes-count-their-bytes.md.
 """
 

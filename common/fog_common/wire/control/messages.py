@@ -362,11 +362,7 @@ class Goodbye(Struct, frozen=True, tag="Goodbye"):
 
 
 class Placement(Struct, frozen=True):
-    """The table that says where a job's tasks run in one view, or the part of it that one node needs (ADR 23).
-
-    `root` is the id of the task whose checkpoints make a round final, after which senders may discard the messages that
-    they keep for resending.
-    """
+    """The table that says where a job's tasks run in one view, or the part of it that one node needs (ADR 23)."""
 
     job: Id
     view: NonNegativeInt

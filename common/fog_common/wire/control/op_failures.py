@@ -1,7 +1,7 @@
-"""Counts the rounds that a task has lost because one of its ops (tensor computations, such as training) failed.
+"""Counts the rounds that a task has lost because one of its ops failed.
 
-A task is one participant of a job, such as a trainer. The worker that runs it keeps this count for every training
-method, and the heartbeat reports the worst failure to the coordinator.
+The worker that runs it keeps this count for every training method, and the heartbeat reports the worst failure to the
+coordinator.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Packs a symmetric matrix that has a value from -1 to 1, such as a similarity, for each pair of a job's slots.
 
-A slot is one node's numbered part of the training data. Some training methods report such a matrix with a round's
-metrics. Each value takes one byte. Only the lower triangle is stored, in the order (1, 0), (2, 0), (2, 1), (3, 0) and
-so on.
+Some training methods report such a matrix with a round's metrics. Each value takes one byte. Only the lower triangle is
+stored, in the order (1, 0), (2, 0), (2, 1), (3, 0) and so on.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Defines `Peer`, one row of the placement table in which the coordinator says where a job's tasks run.
 
-A task is one participant of a job, with a role such as `server` or `trainer`. Tasks form an aggregation tree, and learn
-of each other from this table.
+Tasks form an aggregation tree, and learn of each other from this table.
 """
 
 from __future__ import annotations

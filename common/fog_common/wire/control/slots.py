@@ -1,7 +1,4 @@
-"""A set of slots, which says whose data has gone into an update or a model.
-
-A slot is one node's numbered part of a job's training data.
-"""
+"""A set of slots, which says whose data has gone into an update or a model."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What a task (one participant of a job, such as its server) reports to the coordinator of its progress.
+"""What a task reports to the coordinator of its progress.
 
 That is what it waits for, and the rounds that it has closed. Times are in job time, the seconds for which the job has
-run. A slot is one node's numbered part of the training data.
+run.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Decides whether rows of one node's training data, or its inference inputs, may move to another node.
 
 Agents, the coordinator and workers all use this rule. Four parties must agree: the job (`privacy.share_samples`), the
-sender's policy, the receiver's policy, and the coordinator, where operators grant the receiver the permission
-("right") `see_samples`. The policies that apply are those for the job's data set. A row, or sample, is one example. A
-site is a group of nodes on one local network. A split model is a served model whose layers run on several nodes.
+sender's policy, the receiver's policy, and the coordinator, where operators grant the receiver the permission ("right")
+`see_samples`. The policies that apply are those for the job's data set. A split model is a served model whose layers
+run on several nodes.
 """
 
 from __future__ import annotations
@@ -120,7 +120,6 @@ def request_refusal(
 
     Args:
         entry: The node at which the requests enter.
-        policy: That node's policy.
         receiver: The node that would compute.
         sends_raw_inputs: Whether the receiver would get the original inputs rather than activations.
     """

@@ -1,4 +1,4 @@
-"""What a data set on a node holds, as its agent (daemon) announces it to the coordinator for display to operators."""
+"""What a data set on a node holds, as its agent announces it to the coordinator for display to operators."""
 
 from __future__ import annotations
 

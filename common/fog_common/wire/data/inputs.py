@@ -144,7 +144,7 @@ class NodeColumn(Struct, frozen=True, omit_defaults=True):
 class ExampleSummary(Struct, frozen=True):
     """The shape and statistics of a worker's examples, from which the job's `Inputs` are derived.
 
-    The worker, the job's process on a node, includes it in its reports until it starts running the job.
+    The worker includes it in its reports until it starts running the job.
     """
 
     shape: Dims

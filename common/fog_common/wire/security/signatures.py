@@ -1,7 +1,7 @@
 """Signatures and encrypted envelopes for operators' requests, the replies, and chunks of stored files (ADR 38).
 
-They protect these messages from the MQTT broker through which they travel. An operator is a person who manages the
-system by sending requests to the coordinator. `field(name=…)` gives a field's name on the wire.
+They protect these messages from the MQTT broker through which they travel. `field(name=…)` gives a field's name on the
+wire.
 """
 
 from __future__ import annotations

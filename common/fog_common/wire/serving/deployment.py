@@ -1,8 +1,8 @@
 """Describes served models: their files, what the coordinator tells a node to load, and what it reports back (ADR 29).
 
-An `Export` is one version of a model as ONNX files. A `Release` is an export as one node runs it, and a `Deployment`
-names all the releases that a node must load. The node reports a `ServingState`. A *rollout* switches the nodes to
-another version, which is first tried on copies of requests (shadowing). A *row* is one example in a request.
+A `Release` is an export as one node runs it, and a `Deployment` names all the releases that a node must load. The node
+reports a `ServingState`. A *rollout* switches the nodes to another version, which is first tried on copies of requests
+(shadowing).
 
 A model may consist of *blocks*, between which it can be split across nodes. One node then takes the requests, and a
 *helper* computes later blocks for it. An *exit head* is a small classifier after a block, which lets a row finish

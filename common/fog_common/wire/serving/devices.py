@@ -1,8 +1,8 @@
 """The table that tells serving nodes which users of the broker may send inference requests.
 
-Most of these users are devices, which run no agent. The table gives each user's site (its local network), which is part
-of the MQTT topic for answers. The coordinator hashes the users into pages of text. A node therefore holds only a few
-bytes per user, and is sent only the pages that have changed. Architecture decision record 34 gives the reasons.
+Most of these users are devices, which run no agent. The table gives each user's site, which is part of the MQTT topic
+for answers. The coordinator hashes the users into pages of text. A node therefore holds only a few bytes per user, and
+is sent only the pages that have changed. Architecture decision record 34 gives the reasons.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The model is a sequence of blocks, which are runs of layers. The serving job has one task on each node. An *entry* task
 takes a request and computes the first blocks, and *segment* tasks on other nodes compute the rest. The path of a
-request through these tasks is a *chain*, which the coordinator chooses. A row is one example in a request.
+request through these tasks is a *chain*, which the coordinator chooses.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The coordinator's assignment of one task of a job to a node, and an index of a job's assignments.
 
-A task is one instance of a role, such as `server` or `trainer`, and the *root* is the task that closes the rounds. A
-job's *table* lists all of its assignments, and the *view* is the table's version. A *slot* is one node's numbered part
-of the training data, and a task without one has a negative `slot`. A worker's *incarnation* rises each time it is
-started. An *instance* of a task is its run in one incarnation on one node, and the task is *live* while it has one.
+A task without data has a negative `slot`. A worker's *incarnation* rises each time it is started. An *instance* of a
+task is its run in one incarnation on one node, and the task is *live* while it has one.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""A job's completed rounds and the last lines of its log, each with rows in the journal, the coordinator's database.
+"""A job's completed rounds and the last lines of its log, each with rows in the journal.
 
-A *slot* is one node's numbered part of the training data, and the *root* is the task that closes the rounds, such as
-the FedAvg server. In a `RoundRecord`, `numbers` holds the metrics, `slots` the slots whose data the model includes, and
-`unchosen` the slots that client sampling left out. A metric whose name has a `/`, such as `gain/3`, is a *breakdown*: a
-value for one slot. A slot's *gain* is its part of a round's improvement of the model, and is *pooled* if it was
-measured only for the slot's whole cluster of nodes.
+In a `RoundRecord`, `numbers` holds the metrics, `slots` the slots whose data the model includes, and `unchosen` the
+slots that client sampling left out. A metric whose name has a `/`, such as `gain/3`, is a *breakdown*: a value for one
+slot. A slot's *gain* is its part of a round's improvement of the model, and is *pooled* if it was measured only for the
+slot's whole cluster of nodes.
 """
 
 from __future__ import annotations

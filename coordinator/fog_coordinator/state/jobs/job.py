@@ -1,4 +1,4 @@
-"""A job as the coordinator knows it, which is also its row in the journal, the coordinator's database.
+"""A job as the coordinator knows it, which is also its row in the journal.
 
 A job trains or serves a model. Its *table* says which task runs on which node. A task is *live* while a worker runs it,
 and its *successor* is the node to which it is about to move.

@@ -2,7 +2,7 @@
 
 Workers report cumulative usage snapshots (`fog_common.wire.control.usage`), and the growth from one snapshot to the
 next is added to its round. A worker's *incarnation* rises each time it is started, and it then counts from zero again.
-The totals are stored as rows of the journal, the coordinator's database.
+The totals are stored as rows of the journal.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Reads and checks what a job's workers report to the coordinator: tasks, checkpoints, counters and metrics.
 
-A worker is the process that runs a job's tasks on one node, and its *incarnation* rises each time it is started. A
-task's *live instance* is its current run, identified by that incarnation and by the view (the version of the job's
-placement) in which it began. A checkpoint's *label* is the number by which a task's checkpoints are ordered. A
-`JobEntry` is a job together with its history and counters, and a round's metrics are in `RoundRecord.numbers`.
+A task's *live instance* is its current run, identified by that incarnation and by the view in which it began. A
+checkpoint's *label* is the number by which a task's checkpoints are ordered. A `JobEntry` is a job together with its
+history and counters, and a round's metrics are in `RoundRecord.numbers`.
 """
 
 from __future__ import annotations

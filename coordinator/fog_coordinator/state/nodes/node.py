@@ -55,7 +55,7 @@ Two agents with one id disconnect each other in turn, and each reconnects within
 
 
 class NodeRow(Struct, frozen=True):
-    """The part of a node that the journal, the coordinator's database, stores. See `Node` for the fields."""
+    """The part of a node that the journal stores. See `Node` for the fields."""
 
     node: Id
     profile: Profile

@@ -1,9 +1,9 @@
-"""The records in which operators give nodes and devices their tier (such as `edge`), site (local network) and rights.
+"""The records in which operators give nodes and devices their tier, site and rights.
 
 The coordinator's configuration gives the initial records under `nodes:`. Later ones from the command `fogctl node set`
-are kept in the journal, the coordinator's database, and take precedence. A fleet whose configuration has no `nodes:` is
-*open*: a node without a record is believed to be what its agent announces, and has all rights. A *device* runs no
-agent, and only sends inference requests.
+are kept in the journal, and take precedence. A fleet whose configuration has no `nodes:` is *open*: a node without a
+record is believed to be what its agent announces, and has all rights. A *device* runs no agent, and only sends
+inference requests.
 """
 
 from __future__ import annotations

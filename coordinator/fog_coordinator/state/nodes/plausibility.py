@@ -2,7 +2,7 @@
 
 The coordinator ranks nodes by these values when it places tasks, so a wrong one must not decide. An impossible value
 (negative, infinite or NaN) becomes unknown. A speed is capped at `MAX_SPEED_FACTOR` times the default of the node's
-tier (its kind, such as `edge` or `cloud`), and a bandwidth at `MAX_BANDWIDTH_BYTES_S`.
+tier, and a bandwidth at `MAX_BANDWIDTH_BYTES_S`.
 """
 
 from __future__ import annotations

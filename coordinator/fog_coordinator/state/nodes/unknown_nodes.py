@@ -1,7 +1,7 @@
 """Decides when and where the coordinator asks a node to announce itself, after a message from an unknown connection.
 
-The MQTT topic on which a node listens contains its site (the name of its local network). If the site is not known, the
-request is sent to every likely one.
+The MQTT topic on which a node listens contains its site. If the site is not known, the request is sent to every likely
+one.
 """
 
 from __future__ import annotations

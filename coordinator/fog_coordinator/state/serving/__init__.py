@@ -1,4 +1,4 @@
-"""A serving job's model versions, its rollout (the switch between two of them), and how its model is split.
+"""A serving job's model versions, its rollout, and how its model is split.
 
 Read `served.py` first.
 """

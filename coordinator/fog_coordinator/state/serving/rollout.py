@@ -1,10 +1,9 @@
 """The rollout that switches a serving job to another model version: a pure state machine over its nodes' reports.
 
-A *canary* is a node that tries the new version first. It *shadows* requests: the old version answers them, and the new
-one computes them too, for comparison. *Gates* are the checks on that comparison (see `rollout_gates`). With a
-*label gate*, the versions' accuracy on labelled examples decides instead. The *export* is the new version's ONNX files.
-An operator may *promote* the version, which skips the gates. The *stable* version is the old one until the rollout is
-done, and then the new one.
+A canary *shadows* requests: the old version answers them, and the new one computes them too, for comparison. *Gates*
+are the checks on that comparison (see `rollout_gates`). With a *label gate*, the versions' accuracy on labelled
+examples decides instead. An operator may *promote* the version, which skips the gates. The *stable* version is the old
+one until the rollout is done, and then the new one.
 
     phase          nodes that take part          event                               next phase
     exporting      none                          the export is ready                 canary; without canaries, loading
@@ -389,7 +388,6 @@ class Rollout(Struct):
         """Advance the rollout with the newest reports.
 
         Args:
-            now: The coordinator's time.
             elapsed_s: The part of the time since the last step in which the coordinator could receive reports.
             reports: The reports of all of the job's nodes or, once the rollout has ended, of the lagging ones.
             faults: Those that the gate on faults expects the nodes to test.

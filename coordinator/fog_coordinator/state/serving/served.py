@@ -1,7 +1,6 @@
 """The versions of a model that a serving job serves, as the coordinator stores them in its database.
 
-An *export* is a version's ONNX files in one precision, and a *rollout* is the switch of the job to another version. An
-*entry* task takes inference requests. If the model is *cut*, or split across nodes, other tasks (the *segments*)
+An *entry* task takes inference requests. If the model is *cut*, or split across nodes, other tasks (the *segments*)
 compute its later blocks.
 """
 

@@ -1,9 +1,8 @@
 """How a served model is split across nodes, as the coordinator stores it, and which blocks each task loads.
 
-A model is a sequence of *blocks*, and a *cut* is a point between two of them. An *export* is the ONNX files of one
-version of the model, and its `borders` has one item per block. An *entry* task takes requests and computes the first
-blocks. It passes the activations along a *chain* of *helpers*, also called *segments*, which compute the rest. A
-*rollout* is the switch to another version, and its *attempt* is a number that rises with each retry.
+A model is a sequence of *blocks*, and a *cut* is a point between two of them. An export's `borders` has one item per
+block. An *entry* task takes requests and computes the first blocks. It passes the activations along a *chain* of
+*helpers*, also called *segments*, which compute the rest. A rollout's *attempt* is a number that rises with each retry.
 """
 
 from __future__ import annotations
