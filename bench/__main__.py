@@ -31,7 +31,7 @@ from bench.bounds import BOUNDS, Results, format_table, is_missed
 from fog_learning.data.errors import DataError
 
 RESULTS_FOLDER: Final = Path(__file__).parent / "results"
-SOURCE_FOLDERS: Final = ("common", "learning", "agent", "coordinator")
+SOURCE_FOLDERS: Final = ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl")
 
 
 class Part(NamedTuple):
@@ -58,6 +58,9 @@ PARTS: Final = {
     "sim-scale": Part("sim_scale:measure", "the simulator with up to 10 000 nodes"),
     "observability": Part("observability:measure", "the cost and the accuracy of metrics"),
     "movement": Part("movement.scale:measure", "the planning of data movement"),
+    "commands": Part(
+        "commands.table:measure", "what users call through fogctl, Python and HTTP, beside plain programs"
+    ),
     "serving": Part("serving.live:measure", "serving, beside a bare ONNX Runtime session"),
     "cut": Part("serving.cut:measure", "serving a model that is cut in two"),
     "stages": Part("serving.stages:measure", "ViT-base on small boards, beside ONNX Runtime alone", on_request=True),
@@ -100,7 +103,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     names = options.only or [name for name, part in PARTS.items() if not part.on_request]
     measurements = {name: partial(_measure, name, options.rounds) for name in names}
     file_name = "+".join(options.only or ["latest"])
-    _compile_sources()
+    compile_sources()
     return run_parts(measurements, RESULTS_FOLDER / f"{file_name}.json")
 
 
@@ -120,7 +123,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _compile_sources() -> None:
+def compile_sources() -> None:
     """Write the product's bytecode, as an installation does.
 
     Otherwise compiling would count as a worker's start-up time and memory, in every run with PYTHONDONTWRITEBYTECODE.

@@ -151,6 +151,23 @@ BOUNDS: Final[dict[str, Bound]] = {
     "plan_window_s": guard_rise(0.23, 0.5, "20 nodes x 10 intervals, exact, the slowest of 40, CPU s"),
     "plan_linear_ratio": at_least(20.0, "linear: CPU s of HiGHS' interior point / ours, largest size that it finishes"),
     "plan_convex_ratio": at_least(20.0, "convex: CPU s of Clarabel / ours, largest size that it finishes"),
+    # -- commands. Each is the CPU time of a row of bench/commands/rows.py / that of its plain program, unless it says
+    # otherwise. "x10" is the row's larger input.
+    "cmd_stats": at_most(2.0, "fogctl data stats, 100 000 rows"),
+    "cmd_stats_x10": at_most(2.0, "the same, a million rows"),
+    "cmd_predict_table_x10": at_most(1.5, "fogctl predict, 100 000 rows of a table"),
+    "cmd_predict_table_x10_memory": at_most(1.5, "the same by peak memory"),
+    "cmd_predict_csv_x10": at_most(1.5, "fogctl predict --csv, 100 000 rows of a table"),
+    "cmd_predict_csv_x10_memory": at_most(1.5, "the same by peak memory"),
+    "cmd_predict_log_x10": at_most(2.5, "fogctl predict --alarms, a million rows"),
+    "cmd_predict_log_x10_mb": at_most(300, "its peak memory, MB"),
+    "cmd_predict_photos": at_most(1.5, "fogctl predict, 20 photos"),
+    "cmd_predict_photos_x10": at_most(1.5, "the same, 200 photos"),
+    "cmd_http_json": at_most(2.0, "an HTTP request of one row in Open Inference JSON"),
+    "cmd_http_named": at_most(2.0, "the same in plain JSON by column name"),
+    "cmd_http_binary": at_most(2.0, "the same as binary data"),
+    "cmd_http_connect": at_most(2.0, "the same in JSON, with a new connection each"),
+    "cmd_http_mlp": at_most(2.0, "the same in JSON, to an mlp"),
     # -- serving. `cnn` and `leaf_cnn` are a small and a larger model. The "echo" is the HTTP server without a model.
     # Imports take three quarters: Python and foglearn 37 MB, onnxruntime 17, numpy 12, and cryptography 10.
     "serve_rss_mb": guard_rise(101, 0.1, "peak memory of a worker that serves cnn without HTTP, MB"),
