@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.models import OptionInfo
 
 from fog_common.cli import json_envelope, standard_streams
 from fog_common.cli.extras import missing_extra_error
@@ -161,6 +162,21 @@ class Session:
 Handler = Callable[..., None]
 
 
+def argument(metavar: str, text: str, default: Any = ..., **settings: Any) -> Any:
+    """Declare a command's argument, as the default of its parameter. Without `default`, it is required."""
+    return typer.Argument(default, metavar=metavar, help=text, **settings)
+
+
+def option(default: Any, text: str, metavar: str | None = None, *, flag: str = "", **settings: Any) -> Any:
+    """Declare a command's option, as the default of its parameter. Without `flag`, it is named after that."""
+    return typer.Option(default, *flag.split(), metavar=metavar, help=text, **settings)
+
+
+def switch(text: str, *, flag: str = "") -> Any:
+    """Declare an option that takes no value, and is off unless it is given."""
+    return option(False, text, flag=flag)
+
+
 def command(
     app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any
 ) -> Callable[[Handler], Handler]:
@@ -177,6 +193,10 @@ def command(
         handler_parameters = [
             parameter for parameter in signature.parameters.values() if parameter.annotation is not Session
         ]
+        for parameter in handler_parameters:
+            # Typer would add --no-NAME to a switch, and spell an option like its metavar.
+            if isinstance(parameter.default, OptionInfo) and not parameter.default.param_decls:
+                parameter.default.param_decls = (f"--{parameter.name.replace('_', '-')}",)
         keyword_only = inspect.Parameter.KEYWORD_ONLY
         selects_nodes = "on" in signature.parameters and "node" not in signature.parameters
         if selects_nodes:

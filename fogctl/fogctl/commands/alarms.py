@@ -23,7 +23,7 @@ from fog_common.wire.data.evidence import Evidence
 from fog_common.wire.text import format_list
 from fogctl.durations import parse_duration_s
 from fogctl.selection import parse_learning_s
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 from fogctl.show.alarm_records import alarm_details, alarm_lines, effect_lines, machine_lines, silence_lines
 from foglearn.alarms import Alarms, with_effects, with_signatures
 from foglearn.client import Client
@@ -48,8 +48,8 @@ Note = Annotated[str, typer.Option("--note", metavar="TEXT", help="A remark for 
 def list_alarms(
     session: Session,
     machine: MachineName = "",
-    everything: Annotated[bool, typer.Option("--all", help="Also list the alarms that are no longer open.")] = False,
-    limit: Annotated[int, typer.Option(min=1, max=MAX_LISTED_ALARMS, help="The most alarms to list.")] = 50,
+    everything: bool = switch("Also list the alarms that are no longer open.", flag="--all"),
+    limit: int = option(50, "The most alarms to list.", min=1, max=MAX_LISTED_ALARMS),
 ) -> None:
     """List the open alarms, the newest first."""
     with session.client() as client:
@@ -68,7 +68,7 @@ def list_alarms(
 def show(
     session: Session,
     number: Number,
-    out: Annotated[Path | None, typer.Option("--out", metavar="FOLDER", help="Write its photos there.")] = None,
+    out: Path | None = option(None, "Write its photos there.", "FOLDER"),
 ) -> None:
     """Show why an alarm came, with the readings before and during it, or its photos."""
     with session.client() as client:
@@ -100,18 +100,10 @@ def acknowledge(session: Session, numbers: Numbers) -> None:
 def close(
     session: Session,
     numbers: Numbers,
-    normal: Annotated[
-        bool, typer.Option("--normal", help="Nothing was wrong, and the model is to learn that.")
-    ] = False,
-    fault: Annotated[
-        str | None, typer.Option(metavar="NAME", help="It was this fault, such as clog. Later versions must catch it.")
-    ] = None,
-    expected: Annotated[
-        bool, typer.Option("--expected", help="It was planned, such as a stop for service. Nothing is learned.")
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Go on without the machine's tests that are gone or out of reach.")
-    ] = False,
+    normal: bool = switch("Nothing was wrong, and the model is to learn that."),
+    fault: str | None = option(None, "It was this fault, such as clog. Later versions must catch it.", "NAME"),
+    expected: bool = switch("It was planned, such as a stop for service. Nothing is learned."),
+    force: bool = switch("Go on without the machine's tests that are gone or out of reach."),
     note: Note = "",
 ) -> None:
     """Close alarms with a verdict, and show what the model makes of it. Closing one again corrects its verdict."""
@@ -134,9 +126,7 @@ def reopen(session: Session, numbers: Numbers) -> None:
 def relearn(
     session: Session,
     machine: MachineName,
-    duration: Annotated[
-        str | None, typer.Option("--for", metavar="TIME", help="How long, such as 2d (default: as in its watch).")
-    ] = None,
+    duration: str | None = option(None, "How long, such as 2d (default: as in its watch).", "TIME", flag="--for"),
 ) -> None:
     """Learn a machine anew, as after a repair. That drops what verdicts have taught it."""
     seconds = parse_learning_s(duration, "--for")
@@ -149,9 +139,9 @@ def relearn(
 def silence(
     session: Session,
     machine: MachineName = "",
-    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Silence a whole site instead.")] = "",
-    duration: Annotated[str, typer.Option("--for", metavar="TIME", help="How long, such as 30m, 2h or 7d.")] = "",
-    end: Annotated[bool, typer.Option("--end", help="End the silence now.")] = False,
+    site: str = option("", "Silence a whole site instead.", "SITE"),
+    duration: str = option("", "How long, such as 30m, 2h or 7d.", "TIME", flag="--for"),
+    end: bool = switch("End the silence now."),
     note: Note = "",
 ) -> None:
     """Send no messages about a machine or a site for a time. Its alarms are still recorded, and its events go on."""
@@ -176,18 +166,11 @@ def machines(session: Session, machine: MachineName = "") -> None:
 def set_sensitivity(
     session: Session,
     machine: MachineName,
-    threshold: Annotated[
-        float | None,
-        typer.Option(
-            metavar="FACTOR", min=0.01, max=1e6, help="A multiple of the learned threshold. 2 alarms less readily."
-        ),
-    ] = None,
-    hold: Annotated[
-        float | None, typer.Option(metavar="SECONDS", min=0, max=86_400, help="How long an alarm must last to count.")
-    ] = None,
-    reset: Annotated[
-        bool, typer.Option("--reset", help="Return to the learned threshold and the job's hold time.")
-    ] = False,
+    threshold: float | None = option(
+        None, "A multiple of the learned threshold. 2 alarms less readily.", "FACTOR", min=0.01, max=1e6
+    ),
+    hold: float | None = option(None, "How long an alarm must last to count.", "SECONDS", min=0, max=86_400),
+    reset: bool = switch("Return to the learned threshold and the job's hold time."),
 ) -> None:
     """Change a machine's threshold or hold time while it is watched."""
     with session.client() as client:
@@ -198,10 +181,7 @@ def set_sensitivity(
 @command(app, "forget")
 def forget(
     session: Session,
-    machine: Annotated[
-        str,
-        typer.Argument(metavar="MACHINE", help="A name, or a pattern such as 'stray-*' for all that are not watched."),
-    ],
+    machine: str = argument("MACHINE", "A name, or a pattern such as 'stray-*' for all that are not watched."),
 ) -> None:
     """Drop a machine that is gone for good, with its status and its entities in Home Assistant. Its past alarms stay."""
     with session.client() as client:

@@ -5,18 +5,14 @@ In an entry of the log, `verb` is the command, and `what` is the job or node to 
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import typer
-
 from fog_common.wire.api.requests import ReadAudit
-from fogctl.session import Session
+from fogctl.session import Session, option
 from fogctl.show.output import format_timestamp
 
 
 def audit(
     session: Session,
-    lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100,
+    lines: int = option(100, "Number of recent entries to show.", min=1, max=5000),
 ) -> None:
     """Show the audit log of requests that changed something, showed examples or were refused, oldest first."""
     reply = session.ask(ReadAudit(lines))

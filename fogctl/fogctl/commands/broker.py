@@ -12,7 +12,7 @@ import shlex
 import shutil
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
@@ -22,7 +22,7 @@ from fog_common.wire.api.access_control import OPERATOR_ROLES
 from fog_common.wire.api.requests import ReadRevocationList
 from fog_common.wire.topics import ALL_SITES
 from fogctl.commands.devices import topic_lines
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 
 if TYPE_CHECKING:
     from foglearn.fleet.broker_folder import Member
@@ -36,99 +36,54 @@ ROLE_DESCRIPTIONS: Final = {"read": "see everything", "submit": "submit jobs and
 @command(app, "init", connects=False)
 def init(
     session: Session,
-    listen: Annotated[
-        str,
-        typer.Option(
-            metavar="ADDRESS[:PORT]",
-            help=(
-                "Address on which the broker listens: this machine's address on the network, "
-                "or 0.0.0.0 for all interfaces."
-            ),
-        ),
-    ] = "",
-    out: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")
-    ] = None,
-    install: Annotated[
-        bool,
-        typer.Option(
-            "--install",
-            help=(
-                "Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, "
-                "and configure your fogctl."
-            ),
-        ),
-    ] = False,
-    node: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME[:TIER[:SITE]]",
-            help="Create a node's key here, for a machine that cannot use `fogctl enroll`. Repeatable.",
-        ),
-    ] = None,
-    operator: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME[:ROLE]",
-            help=(
-                "Add an operator with the role read (the default), submit or admin. Repeatable. "
-                "Without it, one admin called operator is added."
-            ),
-        ),
-    ] = None,
-    device: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME[:SITE]", help="Add a device that may send requests to served models. Repeatable."),
-    ] = None,
-    site: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME:ADDRESS", help="Add a site that has its own broker, bridged to this one. Repeatable."
-        ),
-    ] = None,
-    fleet: Annotated[
-        str | None,
-        typer.Option(help="Name of the fleet on this broker (default: that of the earlier run, otherwise main)."),
-    ] = None,
-    address: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="HOST",
-            help="Host name or address by which others reach this machine, if it differs from --listen. Repeatable.",
-        ),
-    ] = None,
-    password_port: Annotated[
-        int,
-        typer.Option(
-            min=0,
-            max=65_535,
-            metavar="PORT",
-            show_default=False,
-            help=(
-                "Port on which devices and enrolling nodes log in with a password (default: "
-                "the port after that of --listen)."
-            ),
-        ),
-    ] = 0,
-    insecure: Annotated[
-        bool,
-        typer.Option(
-            "--insecure", help="Listen without TLS on --listen, and give new users passwords for that listener."
-        ),
-    ] = False,
-    close_plain: Annotated[
-        bool,
-        typer.Option(
-            "--close-plain", help="Remove the listener without TLS. Use this once all nodes have certificates."
-        ),
-    ] = False,
-    rabbitmq: Annotated[
-        str,
-        typer.Option(
-            metavar="A,B,C",
-            help="Write the files for a RabbitMQ cluster on these machines, in place of --listen and mosquitto.",
-        ),
-    ] = "",
+    listen: str = option(
+        "",
+        "Address on which the broker listens: this machine's address on the network, or 0.0.0.0 for all interfaces.",
+        "ADDRESS[:PORT]",
+    ),
+    out: Path | None = option(None, "Folder for the files. It is created if needed.", "DIR"),
+    install: bool = switch(
+        "Write to /etc/foglearn, start the broker, the coordinator and the cloud agent as services, "
+        "and configure your fogctl."
+    ),
+    node: list[str] | None = option(
+        None,
+        "Create a node's key here, for a machine that cannot use `fogctl enroll`. Repeatable.",
+        "NAME[:TIER[:SITE]]",
+    ),
+    operator: list[str] | None = option(
+        None,
+        "Add an operator with the role read (the default), submit or admin. Repeatable. "
+        "Without it, one admin called operator is added.",
+        "NAME[:ROLE]",
+    ),
+    device: list[str] | None = option(
+        None, "Add a device that may send requests to served models. Repeatable.", "NAME[:SITE]"
+    ),
+    site: list[str] | None = option(
+        None, "Add a site that has its own broker, bridged to this one. Repeatable.", "NAME:ADDRESS"
+    ),
+    fleet: str | None = option(
+        None, "Name of the fleet on this broker (default: that of the earlier run, otherwise main)."
+    ),
+    address: list[str] | None = option(
+        None,
+        "Host name or address by which others reach this machine, if it differs from --listen. Repeatable.",
+        "HOST",
+    ),
+    password_port: int = option(
+        0,
+        "Port on which devices and enrolling nodes log in with a password (default: the port after that of --listen).",
+        "PORT",
+        min=0,
+        max=65_535,
+        show_default=False,
+    ),
+    insecure: bool = switch("Listen without TLS on --listen, and give new users passwords for that listener."),
+    close_plain: bool = switch("Remove the listener without TLS. Use this once all nodes have certificates."),
+    rabbitmq: str = option(
+        "", "Write the files for a RabbitMQ cluster on these machines, in place of --listen and mosquitto.", "A,B,C"
+    ),
 ) -> None:
     """Create a CA, a mosquitto configuration with TLS, and the files for the coordinator, the operators and a cloud node.
 
@@ -227,9 +182,7 @@ def _revoked_operator_lines(folder: Path, members: list[Member]) -> list[str]:
 @command(app, "crl")
 def crl(
     session: Session,
-    out: Annotated[
-        Path, typer.Argument(metavar="FILE", help="File to write, such as revoked.crl next to mosquitto.conf.")
-    ],
+    out: Path = argument("FILE", "File to write, such as revoked.crl next to mosquitto.conf."),
 ) -> None:
     """Write the certificate revocation list, for brokers whose users the coordinator cannot manage."""
     from fog_common.system.credentials import write_text_atomically

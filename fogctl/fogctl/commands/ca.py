@@ -18,7 +18,7 @@ import typer
 from fog_common.errors import ConfigError, Refused, Unreachable
 from fog_common.wire.api.requests import ReadCaStatus
 from fog_common.wire.text import format_duration
-from fogctl.session import Session, command
+from fogctl.session import Session, command, switch
 
 if TYPE_CHECKING:
     from fog_common.wire.api.authority import CaMember, CaStatus
@@ -35,7 +35,7 @@ FolderOption = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Folder
 def replace(
     session: Session,
     folder: FolderOption = SERVER_FOLDER,
-    force: Annotated[bool, typer.Option("--force", help="Go on although a broker does not answer here.")] = False,
+    force: bool = switch("Go on although a broker does not answer here."),
 ) -> None:
     """Create a new CA, and let the nodes move to it. The old one stays valid until `fogctl ca finish`.
 
@@ -57,10 +57,7 @@ def status(session: Session) -> None:
 def finish(
     session: Session,
     folder: FolderOption = SERVER_FOLDER,
-    force: Annotated[
-        bool,
-        typer.Option("--force", help="Lock out those who have not moved, or go on although a broker does not answer."),
-    ] = False,
+    force: bool = switch("Lock out those who have not moved, or go on although a broker does not answer."),
 ) -> None:
     """Make the fleet refuse all certificates of the old CA, and delete its key.
 

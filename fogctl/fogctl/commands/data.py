@@ -6,14 +6,14 @@ histogram bins. The other commands of `fogctl data` are in `recordings.py`.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS
 from fogctl.commands import recordings
-from fogctl.session import NodesOption, Session, command, parse_node_names
+from fogctl.session import NodesOption, Session, argument, command, option, parse_node_names
 
 app = typer.Typer(no_args_is_help=True, help="Record data sets on the nodes, and look at them. No row leaves a node.")
 
@@ -32,38 +32,17 @@ def list_(session: Session) -> None:
 @command(app, "stats")
 def stats(
     session: Session,
-    name: Annotated[
-        str,
-        typer.Argument(metavar="NAME", help="Name of the data set, as under `datasets:` in the agents' configuration."),
-    ],
-    label: Annotated[
-        str,
-        typer.Option(metavar="COLUMN", help="Column with the label (default: one named label, class, target or y)."),
-    ] = "",
+    name: str = argument("NAME", "Name of the data set, as under `datasets:` in the agents' configuration."),
+    label: str = option("", "Column with the label (default: one named label, class, target or y).", "COLUMN"),
     node: NodesOption = None,
-    column: Annotated[
-        str,
-        typer.Option("--column", metavar="COLUMN", help="Show this column in detail, with its figures on each node."),
-    ] = "",
-    format: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--format",
-            metavar="KEY=VALUE",
-            help="A key of `data.format` in a job file, such as skip_rows=2. Repeatable.",
-        ),
-    ] = None,
-    min_rows: Annotated[
-        int, typer.Option(min=MIN_REPORTED_COUNT, help="A node with fewer rows gives no statistics.")
-    ] = MIN_ROWS,
-    wait: Annotated[
-        float,
-        typer.Option(
-            "--at-most",
-            metavar="SECONDS",
-            help="Time that a node gets to read its files, in each of the two rounds.",
-        ),
-    ] = 300.0,
+    column: str = option("", "Show this column in detail, with its figures on each node.", "COLUMN"),
+    format: list[str] | None = option(
+        None, "A key of `data.format` in a job file, such as skip_rows=2. Repeatable.", "KEY=VALUE"
+    ),
+    min_rows: int = option(MIN_ROWS, "A node with fewer rows gives no statistics.", min=MIN_REPORTED_COUNT),
+    wait: float = option(
+        300.0, "Time that a node gets to read its files, in each of the two rounds.", "SECONDS", flag="--at-most"
+    ),
 ) -> None:
     """Show rows, missing values, classes and histograms of a data set over all nodes, and what stands out.
 

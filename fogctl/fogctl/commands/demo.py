@@ -14,9 +14,8 @@ import time
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import typer
 from msgspec.structs import replace
 
 from fog_common.cli.extras import require_extra
@@ -31,7 +30,7 @@ from fog_learning.job.pretrained import is_numpy_model
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
-from fogctl.session import Session
+from fogctl.session import Session, option, switch
 from fogctl.show.output import Output, align_columns, format_bytes, write_note
 from fogctl.stopping import interrupt_on_signals
 from foglearn.bundled_files import examples_folder
@@ -55,88 +54,41 @@ TRUNCATED_TRAFFIC_ROWS: Final = 12
 
 def demo(
     session: Session,
-    data_paths: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--data",
-            metavar="[NAME=]PATH",
-            help="Give your own folder or file to the nodes, for `fogctl train`. Repeatable. Implies --stay.",
-        ),
-    ] = None,
-    state: Annotated[
-        Path | None,
-        typer.Option(
-            "--state",
-            metavar="DIR",
-            help="Keep models, labels and jobs in this folder, and go on with them next time. Implies --stay.",
-        ),
-    ] = None,
-    job: Annotated[
-        Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")
-    ] = None,
+    data_paths: list[str] | None = option(
+        None,
+        "Give your own folder or file to the nodes, for `fogctl train`. Repeatable. Implies --stay.",
+        "[NAME=]PATH",
+        flag="--data",
+    ),
+    state: Path | None = option(
+        None, "Keep models, labels and jobs in this folder, and go on with them next time. Implies --stay.", "DIR"
+    ),
+    job: Path | None = option(None, "Job file (default: the job in examples/digits.yaml).", "FILE"),
     name: NameOption = None,
     sets: SetOption = None,
-    nodes: Annotated[
-        int | None,
-        typer.Option(
-            "--nodes",
-            min=1,
-            max=64,
-            help="Number of nodes with data (default: as many as the job names, otherwise 4).",
-        ),
-    ] = None,
-    seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
-    sites: Annotated[
-        int,
-        typer.Option(
-            "--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's."
-        ),
-    ] = 0,
-    sensor: Annotated[
-        bool,
-        typer.Option(
-            "--sensor",
-            help="Show the way from a sensor to an alarm, without torch: watch made-up pumps, correct an alarm, "
-            "and clog one. With --state, only start a fleet for a sensor of your own.",
-        ),
-    ] = False,
-    unequal: Annotated[
-        bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")
-    ] = False,
-    broker: Annotated[
-        str,
-        typer.Option(
-            "--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts)."
-        ),
-    ] = "auto",
-    details: Annotated[
-        bool,
-        typer.Option("--details", help="Show the costs in full: time, bytes and energy, measured and predicted."),
-    ] = False,
-    out: Annotated[
-        Path | None,
-        typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does."),
-    ] = None,
-    keep: Annotated[
-        bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")
-    ] = False,
-    stay: Annotated[
-        bool,
-        typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it."),
-    ] = False,
-    ui: Annotated[
-        bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")
-    ] = False,
+    nodes: int | None = option(
+        None, "Number of nodes with data (default: as many as the job names, otherwise 4).", min=1, max=64
+    ),
+    seed: int | None = option(None, "Override the job's seed."),
+    sites: int = option(0, "Number of sites. Each has its own broker, bridged to the cloud's.", min=0, max=16),
+    sensor: bool = switch(
+        "Show the way from a sensor to an alarm, without torch: watch made-up pumps, correct an alarm, "
+        "and clog one. With --state, only start a fleet for a sensor of your own."
+    ),
+    unequal: bool = switch("Slow down one agent, and give another a bad link."),
+    broker: str = option(
+        "auto", "Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts)."
+    ),
+    details: bool = switch("Show the costs in full: time, bytes and energy, measured and predicted."),
+    out: Path | None = option(None, "Write the result to this folder, as `fogctl job result` does.", "DIR"),
+    keep: bool = switch("Keep the temporary folder with the state, the logs and the result."),
+    stay: bool = switch("Keep the fleet running until Ctrl-C, so that you can try other commands on it."),
+    ui: bool = switch("Show the fleet in a browser while it trains. Implies --stay."),
     write: WriteOption = False,
     allow_model: AllowModelOption = None,
-    notify: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--notify",
-            metavar="URL",
-            help="Send alarms there, such as ntfys://HOST/TOPIC; see `fogctl docs notifications`.",
-        ),
-    ] = None,
+    notify: list[str] | None = option(
+        None, "Send alarms there, such as ntfys://HOST/TOPIC; see `fogctl docs notifications`.", "URL"
+    ),
 ) -> None:
     """Try foglearn on this machine, with several nodes and a real MQTT broker."""
     from fog_agent.shared.config import require_utf8_path
@@ -256,7 +208,7 @@ def _clear_up(folder: Path, has_stayed: bool, is_story: bool) -> None:
 
 
 def _refuse_options(reason: str, values: dict[str, Any]) -> None:
-    if given := [option for option, value in values.items() if value]:
+    if given := [flag for flag, value in values.items() if value]:
         raise ConfigError(f"{reason}; leave out {', '.join(given)}")
 
 

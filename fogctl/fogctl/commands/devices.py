@@ -15,7 +15,7 @@ from fog_common.ids import validate_id
 from fog_common.wire import topics
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.requests import AddDevices, ListDevices, RevokeDevices
-from fogctl.session import Session, command
+from fogctl.session import Session, command, option
 
 MAX_DEVICES_NAMED: Final = 5
 
@@ -31,10 +31,7 @@ DeviceNamesArgument = Annotated[
 def add(
     session: Session,
     names: DeviceNamesArgument,
-    site: Annotated[
-        str,
-        typer.Option("--site", metavar="SITE", help="Site of the devices. Replies go to their inboxes at this site."),
-    ] = "home",
+    site: str = option("home", "Site of the devices. Replies go to their inboxes at this site.", "SITE"),
 ) -> None:
     """Give devices the right `infer`.
 

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
-import typer
 
 from fog_common.errors import ConfigError
-from fogctl.session import Session
+from fogctl.session import Session, argument
 from fogctl.show.output import Output
 
 
 def docs(
     session: Session,
-    words: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[WORDS...]",
-            help="Words to search for, or a page such as tls or how-to/tls. Without any, all pages are listed.",
-        ),
-    ] = None,
+    words: list[str] | None = argument(
+        "[WORDS...]",
+        "Words to search for, or a page such as tls or how-to/tls. Without any, all pages are listed.",
+        default=None,
+    ),
 ) -> None:
     """Search and read the manual, which comes with the package."""
     from foglearn import manual

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
-import typer
 from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.serving import DriftAccepted, ServingInfo
 from fog_common.wire.text import group_nodes_by_text
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.drift_states import drift_facts
 from foglearn.drift import accept_drift, read_serving
 
@@ -22,28 +21,16 @@ EPILOG: Final = "Exit codes: 0 done, 4 no node could be told, 5 a node did not c
 
 def drift(
     session: Session,
-    model: Annotated[
-        str, typer.Argument(metavar="MODEL", help="The served model. You can leave it out if there is only one.")
-    ] = "",
-    accept: Annotated[
-        bool,
-        typer.Option(
-            "--accept", help="End the alarm, and add the present inputs to what is normal, as for a second product."
-        ),
-    ] = False,
-    forget: Annotated[
-        bool,
-        typer.Option("--forget", help="End the alarm, and learn anew what is normal, as for a camera that was moved."),
-    ] = False,
-    node_names: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Only this node. Repeat it, or use commas, for several. Without it, --accept and --forget apply to "
-            "the nodes that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
-        ),
-    ] = None,
+    model: str = argument("MODEL", "The served model. You can leave it out if there is only one.", default=""),
+    accept: bool = switch("End the alarm, and add the present inputs to what is normal, as for a second product."),
+    forget: bool = switch("End the alarm, and learn anew what is normal, as for a camera that was moved."),
+    node_names: list[str] | None = option(
+        None,
+        "Only this node. Repeat it, or use commas, for several. Without it, --accept and --forget apply to "
+        "the nodes that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
+        "NODE",
+        flag="--node",
+    ),
 ) -> None:
     """Show on which nodes the inputs of a served model have changed, or say that a change is normal."""
     if accept and forget:

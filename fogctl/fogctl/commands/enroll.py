@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import TYPE_CHECKING, Annotated, Final
-
-import typer
+from typing import TYPE_CHECKING, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused, TimedOut
@@ -22,7 +20,7 @@ from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew, format_u
 from fog_common.wire.text import format_duration
 from fog_common.wire.types import Tier
 from fogctl.durations import parse_duration_s
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 
 if TYPE_CHECKING:
     from fog_common.identity.enrolment_token import EnrolmentToken
@@ -34,43 +32,21 @@ POLL_INTERVAL_S: Final = 0.1
 
 def enroll(
     session: Session,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Names of the new nodes.")],
-    tier: Annotated[
-        str,
-        typer.Option(
-            metavar="TIER",
-            help="Tier of the nodes: thing, edge, fog or cloud (default: the node's known tier, otherwise edge).",
-        ),
-    ] = "",
-    site: Annotated[
-        str,
-        typer.Option(
-            metavar="SITE",
-            help="Site of the nodes, which share a local network (default: the node's known site, otherwise home).",
-        ),
-    ] = "",
-    expires: Annotated[
-        str, typer.Option(metavar="TIME", help="How long the lines stay valid, such as 10m, 1h or 7d.")
-    ] = "1h",
-    replace: Annotated[
-        bool,
-        typer.Option(
-            "--replace", help="Enrol a node that already has a key. The old key becomes invalid once the line is used."
-        ),
-    ] = False,
-    address: Annotated[
-        str,
-        typer.Option(
-            metavar="HOST", help="Address at which the nodes reach the broker (default: the one that fogctl uses)."
-        ),
-    ] = "",
-    alarms: Annotated[
-        bool,
-        typer.Option(
-            "--alarms",
-            help="Have the nodes report the alarms of their cameras and sensors, and show you the readings and pictures.",
-        ),
-    ] = False,
+    nodes: list[str] = argument("NODE...", "Names of the new nodes."),
+    tier: str = option(
+        "", "Tier of the nodes: thing, edge, fog or cloud (default: the node's known tier, otherwise edge).", "TIER"
+    ),
+    site: str = option(
+        "", "Site of the nodes, which share a local network (default: the node's known site, otherwise home).", "SITE"
+    ),
+    expires: str = option("1h", "How long the lines stay valid, such as 10m, 1h or 7d.", "TIME"),
+    replace: bool = switch("Enrol a node that already has a key. The old key becomes invalid once the line is used."),
+    address: str = option(
+        "", "Address at which the nodes reach the broker (default: the one that fogctl uses).", "HOST"
+    ),
+    alarms: bool = switch(
+        "Have the nodes report the alarms of their cameras and sensors, and show you the readings and pictures."
+    ),
 ) -> None:
     """Enrol new nodes: print a command to run on each machine.
 

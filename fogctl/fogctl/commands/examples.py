@@ -4,26 +4,17 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import Annotated
 
-import typer
-
-from fogctl.session import Session
+from fogctl.session import Session, argument, switch
 from foglearn.bundled_files import write_examples
 
 
 def examples(
     session: Session,
-    folder: Annotated[
-        Path,
-        typer.Argument(metavar="[FOLDER]", help="Folder that receives examples/ and deploy/. It is created if needed."),
-    ] = Path("."),
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force", help="Also replace files that differ from the bundled ones, including those that you changed."
-        ),
-    ] = False,
+    folder: Path = argument(
+        "[FOLDER]", "Folder that receives examples/ and deploy/. It is created if needed.", default=Path(".")
+    ),
+    force: bool = switch("Also replace files that differ from the bundled ones, including those that you changed."),
 ) -> None:
     """Write the bundled example jobs, Grafana dashboards and Prometheus rules to a folder."""
     outcomes = write_examples(folder, force=force)

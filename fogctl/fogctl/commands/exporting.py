@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
-import typer
 from msgspec import UNSET
 
 from fog_common import config
@@ -33,7 +32,7 @@ from fogctl.completion import model_names
 from fogctl.jobfile import SetOption, validate_job
 from fogctl.learner_override import override_learner
 from fogctl.serving_job import with_node_selection
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.output import write_note
 from fogctl.show.versions import version_lines
 from foglearn.job_polling import poll
@@ -48,49 +47,31 @@ PRECISIONS: Final[tuple[Precision, ...]] = get_args(Precision)
 
 def export(
     session: Session,
-    model: Annotated[
-        str,
-        typer.Argument(
-            metavar="MODEL",
-            help=(
-                "NAME:N, NAME:TAG, or NAME for the latest version. "
-                "Or the .safetensors file of a Learner's result, to export it on this machine."
-            ),
-            autocompletion=model_names,
-        ),
-    ],
-    precision: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="|".join(PRECISIONS),
-            help="Precision of the weights. Repeatable (default: all that have not been exported yet).",
-        ),
-    ] = None,
-    on: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--on",
-            metavar="KEY=VALUE",
-            help="Where to export: tier=edge, site=hall-2 or label.line=3 (default: a node that trained the model).",
-        ),
-    ] = None,
+    model: str = argument(
+        "MODEL",
+        "NAME:N, NAME:TAG, or NAME for the latest version. "
+        "Or the .safetensors file of a Learner's result, to export it on this machine.",
+        autocompletion=model_names,
+    ),
+    precision: list[str] | None = option(
+        None,
+        "Precision of the weights. Repeatable (default: all that have not been exported yet).",
+        "|".join(PRECISIONS),
+    ),
+    on: list[str] | None = option(
+        None,
+        "Where to export: tier=edge, site=hall-2 or label.line=3 (default: a node that trained the model).",
+        "KEY=VALUE",
+    ),
     sets: SetOption = None,
     at_most: AtMostOption = None,
-    project: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FOLDER|JOB.yaml",
-            help=(
-                "Export a Learner's result with the code in this folder, "
-                "or with the code and the arguments of this job file."
-            ),
-        ),
-    ] = None,
+    project: Path | None = option(
+        None,
+        "Export a Learner's result with the code in this folder, or with the code and the arguments of this job file.",
+        "FOLDER|JOB.yaml",
+    ),
     key: KeyOption = None,
-    unsigned: Annotated[
-        bool,
-        typer.Option("--unsigned", help="Do not sign the project. It then runs only on nodes that trust its digest."),
-    ] = False,
+    unsigned: bool = switch("Do not sign the project. It then runs only on nodes that trust its digest."),
 ) -> None:
     """Export a version to ONNX, and measure what lower precision and early exits cost in accuracy.
 

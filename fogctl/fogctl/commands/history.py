@@ -8,16 +8,15 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import msgspec
-import typer
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import round_to_json
 from fogctl.commands.jobs import JobArgument
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.output import write_line
 from fogctl.show.servers import server_lines
 from foglearn.job_polling import brief_status, training_status
@@ -29,18 +28,13 @@ if TYPE_CHECKING:
 def history(
     session: Session,
     job: JobArgument,
-    csv: Annotated[bool, typer.Option("--csv", help="Print CSV with all metrics at full precision.")] = False,
-    order: Annotated[
-        bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")
-    ] = False,
-    tensorboard: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")
-    ] = None,
-    mlflow: Annotated[
-        str | None,
-        typer.Option(metavar="URI", help="Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`)."),
-    ] = None,
-    follow: Annotated[bool, typer.Option("--follow", help="Keep logging until the job ends.")] = False,
+    csv: bool = switch("Print CSV with all metrics at full precision."),
+    order: bool = switch("List the updates of asynchronous rounds in the order of their arrival."),
+    tensorboard: Path | None = option(None, "Log to this TensorBoard folder (needs the extra `tensorboard`).", "DIR"),
+    mlflow: str | None = option(
+        None, "Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`).", "URI"
+    ),
+    follow: bool = switch("Keep logging until the job ends."),
 ) -> None:
     """Show the completed rounds of a job as a table or CSV, or log them to TensorBoard or MLflow."""
     from fogctl.show.history import arrival_order_lines, csv_lines, history_lines
@@ -109,16 +103,11 @@ def _log_to_trackers(session: Session, job: str, logdir: Path | None, uri: str |
 
 def compare(
     session: Session,
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB JOB...", help="Names of two or more jobs.")],
-    target: Annotated[
-        float | None,
-        typer.Option(
-            help=(
-                "Compare the costs of reaching this value, such as an accuracy (default: "
-                "the best value that all jobs reach)."
-            )
-        ),
-    ] = None,
+    jobs: list[str] = argument("JOB JOB...", "Names of two or more jobs."),
+    target: float | None = option(
+        None,
+        "Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach).",
+    ),
 ) -> None:
     """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
     from fogctl.show.comparison import compare_jobs, comparison_lines
@@ -133,7 +122,7 @@ def compare(
 def contributions(
     session: Session,
     job: JobArgument,
-    csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False,
+    csv: bool = switch("Print CSV at full precision."),
 ) -> None:
     """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
     from fogctl.show.contributions import contribution_csv, contribution_lines

@@ -27,7 +27,7 @@ from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_job_spec
 from fogctl.removals import model_digest, remove_jobs, removed_job_text
 from fogctl.selection import is_one_name
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 from fogctl.show.output import error_bar_rows, format_named_metrics, rounds_text, write_line, write_note
 from fogctl.show.servers import example_request_lines, server_lines
 from fogctl.show.source_states import event_lines
@@ -63,28 +63,18 @@ AtMostOption = Annotated[
 
 def submit(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file.")],
+    file: Path = argument("FILE", "The job file."),
     name: NameOption = None,
     sets: SetOption = None,
     wait: WaitOption = False,
-    token: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TEXT",
-            help=(
-                "Idempotency token of up to 64 characters. "
-                "Repeating the command with the same token submits no second job."
-            ),
-        ),
-    ] = None,
+    token: str | None = option(
+        None,
+        "Idempotency token of up to 64 characters. Repeating the command with the same token submits no second job.",
+        "TEXT",
+    ),
     at_most: AtMostOption = None,
     key: KeyOption = None,
-    unsigned: Annotated[
-        bool,
-        typer.Option(
-            "--unsigned", help="Do not sign the Learner's project. It then runs only on nodes that trust its digest."
-        ),
-    ] = False,
+    unsigned: bool = switch("Do not sign the Learner's project. It then runs only on nodes that trust its digest."),
     details: DetailsOption = False,
 ) -> None:
     """Validate a job file and submit it to the coordinator."""
@@ -126,7 +116,7 @@ def submit(
 @command(app, "list")
 def list_(
     session: Session,
-    active: Annotated[bool, typer.Option("--active", help="List only the jobs that have not ended.")] = False,
+    active: bool = switch("List only the jobs that have not ended."),
 ) -> None:
     """List all jobs, newest first."""
     reply = session.ask(ListJobs(active))
@@ -181,8 +171,8 @@ def stop(session: Session, job: JobArgument, at_most: AtMostOption = None, detai
 def cancel(
     session: Session,
     job: JobArgument,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    discard: Annotated[bool, typer.Option("--discard", help="End the job at once, and discard its model.")] = False,
+    yes: bool = switch("Do not ask for confirmation."),
+    discard: bool = switch("End the job at once, and discard its model."),
 ) -> None:
     """Cancel a job. Its latest model is kept for `fogctl job result`."""
     with session.client() as client:
@@ -265,27 +255,13 @@ def resume(
 @command(app, "rm")
 def remove(
     session: Session,
-    jobs: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[JOB]...", help="Names of jobs, or quoted patterns such as 'test-*'.", autocompletion=job_names
-        ),
-    ] = None,
-    state: Annotated[
-        list[str] | None,
-        typer.Option("--state", metavar="STATE", help="Select the finished, failed or cancelled jobs. Repeatable."),
-    ] = None,
-    older_than: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Select the jobs that ended this long ago, such as 12h or 30d.")
-    ] = None,
+    jobs: list[str] | None = argument(
+        "[JOB]...", "Names of jobs, or quoted patterns such as 'test-*'.", default=None, autocompletion=job_names
+    ),
+    state: list[str] | None = option(None, "Select the finished, failed or cancelled jobs. Repeatable.", "STATE"),
+    older_than: str | None = option(None, "Select the jobs that ended this long ago, such as 12h or 30d.", "TIME"),
     dry_run: DryRunOption = False,
-    yes: Annotated[
-        bool,
-        typer.Option(
-            "--yes",
-            help="Do not ask. Without a terminal, a selector or a job that has a model needs this option.",
-        ),
-    ] = False,
+    yes: bool = switch("Do not ask. Without a terminal, a selector or a job that has a model needs this option."),
 ) -> None:
     """Delete ended jobs with their history, log, result and files on the nodes.
 
@@ -312,21 +288,15 @@ def remove(
 def result(
     session: Session,
     job: JobArgument,
-    out: Annotated[
-        Path,
-        typer.Option(
-            metavar="DIR",
-            help="Folder for JOB.safetensors, JOB.json and any personalised models. It is created if needed.",
-        ),
-    ] = Path("."),
-    round_: Annotated[
-        str,
-        typer.Option(
-            "--round",
-            metavar="best|N",
-            help="Download the model of an earlier round, if the job kept it; see `fogctl docs train`.",
-        ),
-    ] = "",
+    out: Path = option(
+        Path("."), "Folder for JOB.safetensors, JOB.json and any personalised models. It is created if needed.", "DIR"
+    ),
+    round_: str = option(
+        "",
+        "Download the model of an earlier round, if the job kept it; see `fogctl docs train`.",
+        "best|N",
+        flag="--round",
+    ),
 ) -> None:
     """Download the weights and metrics of an ended job."""
     from fogctl.show.baselines import baseline_lines
@@ -350,7 +320,7 @@ def result(
 def plot(
     session: Session,
     job: JobArgument,
-    out: Annotated[Path, typer.Option(metavar="FILE", help="Image file to write: .png, .svg or .pdf.")],
+    out: Path = option(..., "Image file to write: .png, .svg or .pdf.", "FILE"),
 ) -> None:
     """Plot a job's main metrics, bytes and energy by round (needs the extra `plot`)."""
     from fogctl.show.plot import save_plot, validate_plot_path

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from fog_common.crypto import code_signing
-from fogctl.session import Session
+from fogctl.session import Session, switch
 
 KeyOption = Annotated[
     Path | None,
@@ -26,7 +26,7 @@ KeyOption = Annotated[
 def key_(
     session: Session,
     key: KeyOption = None,
-    new: Annotated[bool, typer.Option("--new", help="Create the signing key first.")] = False,
+    new: bool = switch("Create the signing key first."),
 ) -> None:
     """Print the public key that belongs to your signing key.
 

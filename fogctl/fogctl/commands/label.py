@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Annotated
-
-import typer
+from typing import TYPE_CHECKING
 
 from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
 from fog_common.wire.text import group_nodes_by_text
 from fogctl.commands.ui import require_web_packages, start_web_server
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.stopping import interrupt_on_signals
 
 if TYPE_CHECKING:
@@ -21,11 +19,9 @@ if TYPE_CHECKING:
 
 def label(
     session: Session,
-    model: Annotated[
-        str, typer.Argument(metavar="MODEL", help="The served model. You can leave it out if there is only one.")
-    ] = "",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0 takes a free one.")] = 0,
-    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the link.")] = False,
+    model: str = argument("MODEL", "The served model. You can leave it out if there is only one.", default=""),
+    port: int = option(0, "Port to listen on. 0 takes a free one.", min=0, max=65_535),
+    no_browser: bool = switch("Only print the link."),
 ) -> None:
     """Label the examples that the nodes have captured, in a browser, until Ctrl-C.
 

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import Annotated, Final
-
-import typer
+from typing import Final
 
 from fog_common.errors import ConfigError, TimedOut
 from fog_common.wire.api.jobs import JobEvent
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
 from fogctl.commands.jobs import JobArgument
-from fogctl.session import Session
+from fogctl.session import Session, option, switch
 from fogctl.show.output import Output, format_timestamp, write_line, write_wrapped
 from foglearn import job_polling
 from foglearn.job_polling import RequestClient, ask_nodes, ask_with_retry
@@ -29,16 +27,11 @@ MAX_LINES: Final = 500
 def logs(
     session: Session,
     job: JobArgument,
-    node: Annotated[
-        str | None,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Show the log of the job's worker on this node. Only the job's owner and admins may read it.",
-        ),
-    ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until the job ends.")] = False,
-    lines: Annotated[int, typer.Option(min=1, max=MAX_LINES, help="Number of recent lines to show.")] = 100,
+    node: str | None = option(
+        None, "Show the log of the job's worker on this node. Only the job's owner and admins may read it.", "NODE"
+    ),
+    follow: bool = switch("Keep printing new lines until the job ends.", flag="--follow -f"),
+    lines: int = option(100, "Number of recent lines to show.", min=1, max=MAX_LINES),
 ) -> None:
     """Show the events of a job, or the log of one of its workers, oldest first."""
     out = session.out

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import tempfile
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Final
 
 import typer
 
@@ -18,7 +18,7 @@ from fog_common.cli.extras import require_extra
 from fog_common.wire.api.requests import ReadLoops, StopLoop
 from fog_common.wire.api.retraining import LoopStatus
 from fogctl.commands.key import KeyOption
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 from fogctl.show.output import format_table, format_timestamp, write_note
 from fogctl.stopping import interrupt_on_signals
 
@@ -31,15 +31,12 @@ MAX_CYCLES_SHOWN: Final = 5
 @command(app, "start")
 def start(
     session: Session,
-    model: Annotated[
-        str, typer.Argument(metavar="MODEL|FILE", help="A served model, or a loop file (see `fogctl docs loop`).")
-    ],
-    sets: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Set a key of the loop, as in gate.promote=auto. Repeatable."),
-    ] = None,
+    model: str = argument("MODEL|FILE", "A served model, or a loop file (see `fogctl docs loop`)."),
+    sets: list[str] | None = option(
+        None, "Set a key of the loop, as in gate.promote=auto. Repeatable.", "KEY=VALUE", flag="--set"
+    ),
     key: KeyOption = None,
-    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the Learner's project.")] = False,
+    unsigned: bool = switch("Do not sign the Learner's project."),
 ) -> None:
     """Retrain a served model as labels arrive, with the job that has trained it. A second start changes its loop."""
     from foglearn.jobfile import read_document
@@ -63,9 +60,7 @@ def start(
 
 
 @command(app, "status")
-def status(
-    session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = ""
-) -> None:
+def status(session: Session, model: str = argument("MODEL", "Only the loop of this model.", default="")) -> None:
     """Show what each loop does or waits for, and its last cycles."""
     reply = session.ask(ReadLoops(model))
     lines = [line for loop in reply.loops for line in _loop_status_lines(loop)]
@@ -73,9 +68,7 @@ def status(
 
 
 @command(app, "stop")
-def stop(
-    session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]
-) -> None:
+def stop(session: Session, model: str = argument("MODEL", "The model whose loop stops.")) -> None:
     """Stop a loop, and end its cycle if one is under way. Serving and capture go on."""
     reply = session.ask(StopLoop(model))
     session.out.result(reply, _loop_status_lines(reply))
@@ -84,10 +77,8 @@ def stop(
 @command(app, "demo", connects=False)
 def demo(
     session: Session,
-    agents: Annotated[int, typer.Option("--nodes", min=1, max=16, help="Number of nodes that serve.")] = 4,
-    seed: Annotated[
-        int, typer.Option("--seed", min=0, max=2**31 - 1, help="Seed of the training and of the requests.")
-    ] = 0,
+    agents: int = option(4, "Number of nodes that serve.", flag="--nodes", min=1, max=16),
+    seed: int = option(0, "Seed of the training and of the requests.", min=0, max=2**31 - 1),
 ) -> None:
     """Show a whole cycle on this machine: the images shift, drift is reported, labels arrive, and a better version takes over.
 

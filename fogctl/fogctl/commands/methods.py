@@ -6,14 +6,14 @@ a method's `source` is the paper that it implements.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 import typer
 
 from fog_common.config import describe_type
 from fog_common.errors import ConfigError
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command
 from fogctl.show.output import align_columns, format_literal
 
 app = typer.Typer(help="List and describe the learning methods.")
@@ -37,9 +37,7 @@ def list_(session: Session) -> None:
 
 
 @command(app, "show", connects=False)
-def show(
-    session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="A method that `fogctl methods` lists.")]
-) -> None:
+def show(session: Session, name: str = argument("NAME", "A method that `fogctl methods` lists.")) -> None:
     """Show a method's roles and the keys of its section in the job file."""
     from fog_learning.core.registry import METHODS
 

@@ -8,7 +8,7 @@ models and `init` need torch.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import typer
@@ -16,7 +16,7 @@ import typer
 from fog_common import config
 from fog_common.errors import ConfigError
 from fogctl.jobfile import add_working_directory_to_path
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option
 from fogctl.show.output import format_bytes, format_literal
 
 if TYPE_CHECKING:
@@ -42,29 +42,18 @@ def list_(session: Session) -> None:
 @command(app, "show", connects=False)
 def show(
     session: Session,
-    name: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME",
-            help=(
-                "A model that `fogctl architectures` lists, "
-                "or a custom one as package.module:Factory (needs torch on this machine)."
-            ),
-        ),
-    ],
-    input_: Annotated[
-        str | None,
-        typer.Option(
-            "--input", metavar="CxHxW", help="Shape of one example (default: the model's usual shape, or 1x28x28)."
-        ),
-    ] = None,
-    classes: Annotated[int, typer.Option(min=2, help="Number of classes.")] = 10,
-    set_: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set", metavar="KEY=VALUE", help="Set a parameter of the model, as in the job file. Repeatable."
-        ),
-    ] = None,
+    name: str = argument(
+        "NAME",
+        "A model that `fogctl architectures` lists, "
+        "or a custom one as package.module:Factory (needs torch on this machine).",
+    ),
+    input_: str | None = option(
+        None, "Shape of one example (default: the model's usual shape, or 1x28x28).", "CxHxW", flag="--input"
+    ),
+    classes: int = option(10, "Number of classes.", min=2),
+    set_: list[str] | None = option(
+        None, "Set a parameter of the model, as in the job file. Repeatable.", "KEY=VALUE", flag="--set"
+    ),
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
     from fog_learning.job.detector import is_detector
@@ -140,11 +129,9 @@ def show(
 @command(app, "init", connects=False)
 def init(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")],
-    to: Annotated[Path, typer.Argument(metavar="FILE", help="File to create, NAME.safetensors.")],
-    allow_model: Annotated[
-        list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here.")
-    ] = None,
+    file: Path = argument("JOB.yaml", "The job file."),
+    to: Path = argument("FILE", "File to create, NAME.safetensors."),
+    allow_model: list[str] | None = option(None, "Allow the job to import this Python module here.", "MODULE"),
 ) -> None:
     """Write the initial weights of a job's model to a file.
 

@@ -6,13 +6,11 @@ import contextlib
 import re
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
-
-import typer
+from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.wire.text import path_argument
-from fogctl.session import Session
+from fogctl.session import Session, argument, option
 from foglearn.bundled_files import examples_folder
 
 
@@ -40,14 +38,11 @@ TEMPLATE_PACKAGES: Final = {
 
 def new(
     session: Session,
-    folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new or empty folder. The job is named after it.")],
-    template: Annotated[
-        Template,
-        typer.Option(
-            "--template",
-            help="Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file).",
-        ),
-    ] = Template.TORCH,
+    folder: Path = argument("NAME", "A new or empty folder. The job is named after it."),
+    template: Template = option(
+        Template.TORCH,
+        "Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file).",
+    ),
 ) -> None:
     """Create a project for your own training code. It runs unchanged on sample data."""
     import yaml

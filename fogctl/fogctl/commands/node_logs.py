@@ -8,15 +8,13 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from typing import TYPE_CHECKING, Annotated, Final
-
-import typer
+from typing import TYPE_CHECKING, Final
 
 from fog_common.errors import ConfigError, TimedOut, WireError
 from fog_common.wire.api.requests import ReadAgentLog
 from fog_common.wire.control.logs import MAX_LOG_CHUNK_BYTES, LogChunk, LogCursor
 from fogctl.commands.nodes import NodeArgument
-from fogctl.session import Session
+from fogctl.session import Session, option, switch
 from fogctl.show.output import Output, write_line
 from foglearn.job_polling import ask_with_retry
 
@@ -36,8 +34,8 @@ FOLLOW_INTERVAL_S: Final = 2.0
 def logs(
     session: Session,
     node: NodeArgument,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")] = False,
-    lines: Annotated[int, typer.Option(min=1, help="Number of recent lines to show.")] = 100,
+    follow: bool = switch("Keep printing new lines until Ctrl-C.", flag="--follow -f"),
+    lines: int = option(100, "Number of recent lines to show.", min=1),
 ) -> None:
     """Show the log of a node's agent, oldest first. Only admins may."""
     out = session.out

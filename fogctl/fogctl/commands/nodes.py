@@ -28,7 +28,7 @@ from fogctl import node_batches
 from fogctl.batch import Action, Batch, DryRunOption
 from fogctl.completion import node_names
 from fogctl.selection import is_one_name
-from fogctl.session import Session, command
+from fogctl.session import Session, command, option, switch
 from fogctl.show.output import format_bytes, node_state_text
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def show(session: Session, node: NodeArgument) -> None:
 def drain(
     session: Session,
     nodes: SelectedNodesArgument = None,
-    undo: Annotated[bool, typer.Option("--undo", help="Let the nodes take tasks again.")] = False,
+    undo: bool = switch("Let the nodes take tasks again."),
     conditions: OnOption = None,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
@@ -165,32 +165,15 @@ def drain(
 def set_(
     session: Session,
     nodes: SelectedNodesArgument = None,
-    tier: Annotated[str, typer.Option(metavar="TIER", help="Tier of the node: thing, edge, fog or cloud.")] = "",
-    site: Annotated[
-        str, typer.Option(metavar="SITE", help="Site of the node. It must match `site:` in the agent's configuration.")
-    ] = "",
-    right: Annotated[
-        list[str] | None,
-        typer.Option("--right", metavar="RIGHT", help=f"Grant a right: {', '.join(RIGHTS)}. Repeatable."),
-    ] = None,
-    no_right: Annotated[
-        list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away. Repeatable.")
-    ] = None,
-    label: Annotated[
-        list[str] | None,
-        typer.Option("--label", metavar="KEY=VALUE", help="Set a label, by which jobs select nodes. Repeatable."),
-    ] = None,
-    no_label: Annotated[
-        list[str] | None,
-        typer.Option("--no-label", metavar="KEY", help="Remove a label that was set here. Repeatable."),
-    ] = None,
-    link: Annotated[
-        str,
-        typer.Option(
-            metavar="KIND",
-            help="`metered` makes the node save bytes. `normal` leaves that to `link:` in the agent's configuration.",
-        ),
-    ] = "",
+    tier: str = option("", "Tier of the node: thing, edge, fog or cloud.", "TIER"),
+    site: str = option("", "Site of the node. It must match `site:` in the agent's configuration.", "SITE"),
+    right: list[str] | None = option(None, f"Grant a right: {', '.join(RIGHTS)}. Repeatable.", "RIGHT"),
+    no_right: list[str] | None = option(None, "Take a right away. Repeatable.", "RIGHT"),
+    label: list[str] | None = option(None, "Set a label, by which jobs select nodes. Repeatable.", "KEY=VALUE"),
+    no_label: list[str] | None = option(None, "Remove a label that was set here. Repeatable.", "KEY"),
+    link: str = option(
+        "", "`metered` makes the node save bytes. `normal` leaves that to `link:` in the agent's configuration.", "KIND"
+    ),
     conditions: OnOption = None,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
@@ -232,7 +215,7 @@ def admit(
     nodes: SelectedNodesArgument = None,
     conditions: OnOption = None,
     dry_run: DryRunOption = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask. Without a terminal, this option is needed.")] = False,
+    yes: bool = switch("Do not ask. Without a terminal, this option is needed."),
 ) -> None:
     """Admit all nodes that have a valid certificate but no record, as after the loss of the coordinator's journal.
 

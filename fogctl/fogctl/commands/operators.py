@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import Annotated, Final
+from typing import Final
 
 import typer
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from fog_common.ids import validate_id
 from fog_common.wire.api.operators import OperatorsRevoked, RevokedOperator
 from fog_common.wire.api.requests import ListOperators, RevokeOperators
 from fog_common.wire.text import format_list, printable
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, switch
 
 CONFIRMATION_TIMEOUT_S: Final = 5.0
 """How long to wait for the broker and the serving nodes to confirm a revocation."""
@@ -51,10 +51,8 @@ def list_(session: Session) -> None:
 @command(app, "revoke")
 def revoke(
     session: Session,
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names of the operators.")],
-    force: Annotated[
-        bool, typer.Option("--force", help="Also revoke a name that the coordinator has never seen.")
-    ] = False,
+    names: list[str] = argument("NAME...", "Names of the operators."),
+    force: bool = switch("Also revoke a name that the coordinator has never seen."),
 ) -> None:
     """Lock out operators permanently, with all their certificates.
 

@@ -13,7 +13,7 @@ import time
 from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import SubmitJob
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 from fogctl.show.output import format_full_table
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import interrupt_on_signals
@@ -67,51 +67,23 @@ def list_(session: Session) -> None:
 @command(app, "run", connects=False)
 def run(
     session: Session,
-    names: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="NAME...",
-            help="Experiments that `fogctl paper list` shows. Runs that several of them need are made once.",
-        ),
-    ],
-    quick: Annotated[
-        bool,
-        typer.Option("--quick", help="Use fewer steps, seeds and points, so that a run takes minutes on two cores."),
-    ] = False,
-    seeds: Annotated[
-        int | None,
-        typer.Option(
-            "--seeds", min=1, max=100, metavar="K", help="Number of repetitions (default: set by the experiment)."
-        ),
-    ] = None,
-    live: Annotated[
-        bool, typer.Option("--live", help="Also make a small run with real processes and brokers on this machine.")
-    ] = False,
-    out: Annotated[
-        Path | None, typer.Option("--out", metavar="DIR", help="Write Markdown, JSON and plots to this folder.")
-    ] = None,
-    parallel: Annotated[
-        int,
-        typer.Option(
-            "--parallel",
-            min=1,
-            max=256,
-            metavar="N",
-            help=(
-                "Run seeds and settings in N processes, each of which loads torch and the data set. "
-                "Only timings of this machine change."
-            ),
-        ),
-    ] = 1,
-    fresh: Annotated[
-        bool, typer.Option("--fresh", help="Start afresh, and ignore the runs of an interrupted command.")
-    ] = False,
-    gif: Annotated[
-        bool,
-        typer.Option(
-            "--gif", help="Write animations as GIF as well as SVG. Without --out, they go to the folder NAME."
-        ),
-    ] = False,
+    names: list[str] = argument(
+        "NAME...", "Experiments that `fogctl paper list` shows. Runs that several of them need are made once."
+    ),
+    quick: bool = switch("Use fewer steps, seeds and points, so that a run takes minutes on two cores."),
+    seeds: int | None = option(None, "Number of repetitions (default: set by the experiment).", "K", min=1, max=100),
+    live: bool = switch("Also make a small run with real processes and brokers on this machine."),
+    out: Path | None = option(None, "Write Markdown, JSON and plots to this folder.", "DIR"),
+    parallel: int = option(
+        1,
+        "Run seeds and settings in N processes, each of which loads torch and the data set. "
+        "Only timings of this machine change.",
+        "N",
+        min=1,
+        max=256,
+    ),
+    fresh: bool = switch("Start afresh, and ignore the runs of an interrupted command."),
+    gif: bool = switch("Write animations as GIF as well as SVG. Without --out, they go to the folder NAME."),
 ) -> None:
     """Run experiments, and report their results next to those of the papers.
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Final
-
-import typer
+from typing import Final
 
 from fog_common.wire.api.plans import DryRun, PlannedReplicas, PlannedTask
 from fog_common.wire.text import format_duration, format_list
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sums import is_from_sums
 from fogctl.jobfile import NameOption, SetOption, add_working_directory_to_path, read_job_spec
-from fogctl.session import Session
+from fogctl.session import Session, argument, option
 from fogctl.show.chain import chain_lines
 from fogctl.show.output import format_bytes, format_step_time, format_table
 from fogctl.show.row_movement import planned_movement_lines
@@ -35,13 +33,12 @@ EPILOG: Final = (
 
 def plan(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
+    file: Path = argument("JOB", "The job file."),
     name: NameOption = None,
     sets: SetOption = None,
-    allow_model: Annotated[
-        list[str] | None,
-        typer.Option(metavar="MODULE", help="Let this Python module's code run here, to measure the model."),
-    ] = None,
+    allow_model: list[str] | None = option(
+        None, "Let this Python module's code run here, to measure the model.", "MODULE"
+    ),
 ) -> None:
     """Show where the coordinator would place a job's tasks now, without submitting it.
 

@@ -19,7 +19,7 @@ from fog_common.wire.data.recordings import ENDS_EARLY, MAX_DURATION_S, class_na
 from fog_common.wire.text import format_list
 from fogctl.durations import parse_duration_s
 from fogctl.selection import parse_node_selector
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show import recordings as show
 from foglearn.job_polling import ask_recorders
 from foglearn.long_work import long_work
@@ -49,19 +49,15 @@ WaitOption = Annotated[
 
 def record(
     session: Session,
-    source: Annotated[
-        str, typer.Argument(metavar="SOURCE", help="A camera or sensor under `sources` in the agents' configuration.")
-    ],
-    name: Annotated[str, typer.Option("--as", metavar="NAME", help="Name of the data set on each node.")],
-    duration: Annotated[str, typer.Option("--for", metavar="TIME", help="How long, such as 90s, 10m, 24h or 7d.")],
-    class_name: Annotated[
-        str | None,
-        typer.Option(
-            "--class",
-            metavar="NAME",
-            help="The class of all that is recorded, such as good. Record each class with the same --as.",
-        ),
-    ] = None,
+    source: str = argument("SOURCE", "A camera or sensor under `sources` in the agents' configuration."),
+    name: str = option(..., "Name of the data set on each node.", "NAME", flag="--as"),
+    duration: str = option(..., "How long, such as 90s, 10m, 24h or 7d.", "TIME", flag="--for"),
+    class_name: str | None = option(
+        None,
+        "The class of all that is recorded, such as good. Record each class with the same --as.",
+        "NAME",
+        flag="--class",
+    ),
     on: OnOption = None,
     wait: WaitOption = False,
 ) -> None:
@@ -97,9 +93,7 @@ def record(
 
 def list_recordings(
     session: Session,
-    name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="Show only this data set, and what to do next.")
-    ] = None,
+    name: str | None = argument("[NAME]", "Show only this data set, and what to do next.", default=None),
     on: OnOption = None,
     wait: WaitOption = False,
 ) -> None:
@@ -124,12 +118,9 @@ def stop(session: Session, name: NameArgument, on: OnOption = None) -> None:
 def delete(
     session: Session,
     name: NameArgument,
-    number: Annotated[
-        int | None,
-        typer.Option(min=1, help="Delete only the recording with this number in `fogctl data recordings`."),
-    ] = None,
+    number: int | None = option(None, "Delete only the recording with this number in `fogctl data recordings`.", min=1),
     on: OnOption = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask. Without a terminal, this option is needed.")] = False,
+    yes: bool = switch("Do not ask. Without a terminal, this option is needed."),
 ) -> None:
     """Delete a recorded data set from the nodes, or one recording of it. Other data sets cannot be deleted."""
     selection = _selection(on)

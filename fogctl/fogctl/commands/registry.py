@@ -25,7 +25,7 @@ from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedO
 from fogctl.completion import model_names, node_names
 from fogctl.removals import remove_versions
 from fogctl.selection import is_one_name
-from fogctl.session import Session, command
+from fogctl.session import Session, argument, command, option, switch
 from fogctl.show.output import write_wrapped
 from fogctl.show.versions import VERSION_COLUMNS, version_cells, version_lines
 
@@ -47,33 +47,16 @@ ModelArgument = Annotated[
 def pull(
     session: Session,
     model: ModelArgument,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = Path(
-        "."
+    out: Path = option(Path("."), "Folder for the files. It is created if needed.", "DIR"),
+    onnx: bool = switch(
+        "Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this."
     ),
-    onnx: Annotated[
-        bool,
-        typer.Option(
-            "--onnx",
-            help="Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this.",
-        ),
-    ] = False,
-    precision: Annotated[
-        str, typer.Option(metavar="|".join(get_args(Precision)), help="Precision of the weights (default: float32).")
-    ] = "",
-    blocks: Annotated[bool, typer.Option("--blocks", help="Write one file for each block and side head.")] = False,
-    node: Annotated[
-        str,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Build this node's input scaling into the file (data.scale: per_node).",
-            autocompletion=node_names,
-        ),
-    ] = "",
-    project: Annotated[
-        bool,
-        typer.Option("--with-project", help="Also download the project folder with which a Learner was trained."),
-    ] = False,
+    precision: str = option("", "Precision of the weights (default: float32).", "|".join(get_args(Precision))),
+    blocks: bool = switch("Write one file for each block and side head."),
+    node: str = option(
+        "", "Build this node's input scaling into the file (data.scale: per_node).", "NODE", autocompletion=node_names
+    ),
+    project: bool = switch("Also download the project folder with which a Learner was trained.", flag="--with-project"),
 ) -> None:
     """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""
     from foglearn import registry
@@ -90,70 +73,34 @@ def pull(
 
 def push(
     session: Session,
-    file: Annotated[
-        Path,
-        typer.Argument(
-            metavar="FILE", help="A .onnx file, or a .safetensors file with a result or pretrained weights."
-        ),
-    ],
-    name: Annotated[
-        str,
-        typer.Option(
-            "--name",
-            metavar="NAME",
-            help="Name of the model (default: the name of the file).",
-            autocompletion=model_names,
-        ),
-    ] = "",
-    module: Annotated[
-        bool,
-        typer.Option(
-            "--module",
-            help="Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine.",
-        ),
-    ] = False,
-    factory: Annotated[
-        str, typer.Option(metavar="NAME", help="Class or function in the module that builds the model.")
-    ] = "",
+    file: Path = argument("FILE", "A .onnx file, or a .safetensors file with a result or pretrained weights."),
+    name: str = option("", "Name of the model (default: the name of the file).", "NAME", autocompletion=model_names),
+    module: bool = switch(
+        "Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine."
+    ),
+    factory: str = option("", "Class or function in the module that builds the model.", "NAME"),
     key: KeyOption = None,
-    unsigned: Annotated[
-        bool,
-        typer.Option("--unsigned", help="Do not sign the module. It then runs only on nodes that trust its digest."),
-    ] = False,
+    unsigned: bool = switch("Do not sign the module. It then runs only on nodes that trust its digest."),
     trained_on: TrainedOnOption = "",
     scale: ScaleOption = "",
     model: ModelOption = "",
-    weights: Annotated[
-        bool,
-        typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result."),
-    ] = False,
-    image: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=VALUE",
-            help="Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch.",
-        ),
-    ] = None,
-    sound: Annotated[
-        list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take WAV files, as in --sound rate=16000."),
-    ] = None,
-    classes: Annotated[
-        str,
-        typer.Option(
-            metavar="[OUTPUT=]A,B,…",
-            help="The classes of an ONNX model, and if it has several outputs, the one with their scores. "
-            "A .txt or .names file may hold them, one a line.",
-        ),
-    ] = "",
-    boxes: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="FORM|KEY=VALUE",
-            help="Say how to read an ONNX detector, as in --boxes yolo --boxes min_score=0.4. "
-            "The usual forms are recognised without it.",
-        ),
-    ] = None,
+    weights: bool = switch("Treat FILE as pretrained weights for jobs, even if it looks like a result."),
+    image: list[str] | None = option(
+        None, "Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch.", "KEY=VALUE"
+    ),
+    sound: list[str] | None = option(None, "Let an ONNX model take WAV files, as in --sound rate=16000.", "KEY=VALUE"),
+    classes: str = option(
+        "",
+        "The classes of an ONNX model, and if it has several outputs, the one with their scores. "
+        "A .txt or .names file may hold them, one a line.",
+        "[OUTPUT=]A,B,…",
+    ),
+    boxes: list[str] | None = option(
+        None,
+        "Say how to read an ONNX detector, as in --boxes yolo --boxes min_score=0.4. "
+        "The usual forms are recognised without it.",
+        "FORM|KEY=VALUE",
+    ),
 ) -> None:
     """Upload a file as the next version of a model or module.
 
@@ -300,9 +247,7 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
 @command(app, "list")
 def list_(
     session: Session,
-    name: Annotated[
-        str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)
-    ] = "",
+    name: str = argument("[NAME]", "List only the versions of this model.", default="", autocompletion=model_names),
 ) -> None:
     """List all versions, newest first for each model."""
     reply = session.ask(ListModels(name))
@@ -332,13 +277,8 @@ command(app, COMMAND_NAME)(export)
 def tag_(
     session: Session,
     model: ModelArgument,
-    tag: Annotated[
-        str,
-        typer.Argument(
-            metavar="TAG", help="A tag such as stable, for NAME:TAG. With latest, NAME alone means this version."
-        ),
-    ],
-    remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
+    tag: str = argument("TAG", "A tag such as stable, for NAME:TAG. With latest, NAME alone means this version."),
+    remove: bool = switch("Remove the tag."),
 ) -> None:
     """Tag a version, or move an existing tag to it. A tagged version is never deleted."""
     from foglearn.registry import set_tag
@@ -354,26 +294,19 @@ def tag_(
 @command(app, "rm")
 def remove_(
     session: Session,
-    models: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[NAME:N]...",
-            help="Versions by their number, or quoted patterns such as 'digits:*'. "
-            "With --keep-newest or --older-than, NAME means all versions of that model, and no name means all models.",
-            autocompletion=model_names,
-        ),
-    ] = None,
-    keep: Annotated[
-        int | None,
-        typer.Option("--keep-newest", min=1, metavar="N", help="Select all but the newest N versions of each model."),
-    ] = None,
-    older_than: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Select the versions made this long ago, such as 12h or 30d.")
-    ] = None,
+    models: list[str] | None = argument(
+        "[NAME:N]...",
+        "Versions by their number, or quoted patterns such as 'digits:*'. "
+        "With --keep-newest or --older-than, NAME means all versions of that model, and no name means all models.",
+        default=None,
+        autocompletion=model_names,
+    ),
+    keep: int | None = option(
+        None, "Select all but the newest N versions of each model.", "N", flag="--keep-newest", min=1
+    ),
+    older_than: str | None = option(None, "Select the versions made this long ago, such as 12h or 30d.", "TIME"),
     dry_run: DryRunOption = False,
-    yes: Annotated[
-        bool, typer.Option("--yes", help="Do not ask. Without a terminal, a selector needs this option.")
-    ] = False,
+    yes: bool = switch("Do not ask. Without a terminal, a selector needs this option."),
 ) -> None:
     """Delete versions and their exports, unless they are tagged or still in use."""
     models = models or []

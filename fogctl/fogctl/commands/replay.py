@@ -7,35 +7,19 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated
-
-import typer
 
 from fog_common.errors import ConfigError
 from fogctl.jobfile import AllowModelOption
-from fogctl.session import Session
+from fogctl.session import Session, argument, option
 
 
 def replay(
     session: Session,
-    result: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RESULT", help="JOB.json as `fogctl job result` wrote it, with the models in the same folder."
-        ),
-    ],
-    out: Annotated[
-        Path | None,
-        typer.Option(
-            "--out", metavar="FILE", help="Draw the first episode of the uav environment to FILE.svg or FILE.gif."
-        ),
-    ] = None,
-    episodes: Annotated[
-        int,
-        typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed."),
-    ] = 100,
+    result: Path = argument("RESULT", "JOB.json as `fogctl job result` wrote it, with the models in the same folder."),
+    out: Path | None = option(None, "Draw the first episode of the uav environment to FILE.svg or FILE.gif.", "FILE"),
+    episodes: int = option(100, "Number of episodes. Each uses the next seed.", "K", min=1, max=1024),
     # The limit keeps the seeds of up to 1024 episodes below 2**31.
-    seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
+    seed: int = option(0, "Seed of the first episode.", min=0, max=2**31 - 1025),
     allow_model: AllowModelOption = None,
 ) -> None:
     """Run new episodes on this machine with the policies that a multi-agent job has trained."""

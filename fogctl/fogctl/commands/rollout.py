@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final
-
-import typer
+from typing import TYPE_CHECKING, Any, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.wire.api.requests import ControlRollout, ReadRollout, StartRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPolicy, RolloutStatus
 from fogctl.completion import job_names
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.layout import wrap_line
 from fogctl.show.output import Output, format_table, screen_width, write_note
 from foglearn import job_polling
@@ -40,113 +38,65 @@ MAX_LAGGING_NODES_SHOWN: Final = 10
 def _gate_option(metavar: str, text: str, default: float, **limits: Any) -> Any:
     """Return a typer option for the help panel on canaries and gates, with `default` appended to its help text."""
     default_text = f"{default * 100:g}%" if metavar == "N%" else f"{default:g}"
-    return typer.Option(
-        metavar=metavar, help=f"{text} (default: {default_text}).", rich_help_panel="Canary and gates", **limits
-    )
+    return option(None, f"{text} (default: {default_text}).", metavar, rich_help_panel="Canary and gates", **limits)
 
 
 def rollout(
     session: Session,
-    model: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME[:N|:TAG]",
-            help="With a version or a gate's option, roll it out. `latest`, or NAME alone, is the newest version that "
-            "is not set aside. Otherwise show the last rollout.",
-        ),
-    ] = "",
-    job: Annotated[
-        str,
-        typer.Option(
-            "--job", metavar="JOB", help="Name the serving job instead of the model.", autocompletion=job_names
-        ),
-    ] = "",
-    canary: Annotated[
-        str | None,
-        _gate_option(
-            "N%",
-            "Share of the nodes that try it first, at least one; 0% skips canaries and gates",
-            DEFAULT_POLICY.canary,
-        ),
-    ] = None,
-    min_requests: Annotated[
-        int | None,
-        _gate_option("N", "Shadowed requests needed before the gates decide", DEFAULT_POLICY.min_requests, min=1),
-    ] = None,
-    min_agreement: Annotated[
-        str | None,
-        _gate_option("N%", "Share of the answers that must agree with the old version", DEFAULT_POLICY.min_agreement),
-    ] = None,
-    max_slowdown: Annotated[
-        float | None,
-        _gate_option(
-            "FACTOR",
-            "Highest ratio of the new version's p95 latency to the old one's",
-            DEFAULT_POLICY.max_slowdown,
-            min=0.01,
-        ),
-    ] = None,
-    max_more_errors: Annotated[
-        str | None,
-        _gate_option("N%", "Largest increase of the error rate over the old version", DEFAULT_POLICY.max_more_errors),
-    ] = None,
-    load_timeout: Annotated[
-        float | None,
-        _gate_option(
-            "SECONDS", "Time allowed for a node to fetch and load the new version", DEFAULT_POLICY.load_timeout_s, min=1
-        ),
-    ] = None,
-    breaking: Annotated[
-        bool,
-        typer.Option(
-            "--breaking", help="Allow different inputs, outputs or classes. Canaries cannot compare such versions."
-        ),
-    ] = False,
-    promote: Annotated[
-        bool, typer.Option("--promote", help="Continue from the canaries to all nodes without checking the gates.")
-    ] = False,
-    abort: Annotated[
-        bool, typer.Option("--abort", help="Abort the rollout in progress, and return to the old version.")
-    ] = False,
-    rollback: Annotated[
-        bool, typer.Option("--rollback", help="Roll back the last rollout, even if it has finished.")
-    ] = False,
-    wait: Annotated[
-        bool | None,
-        typer.Option("--wait/--no-wait", help="Wait until the rollout ends (default: wait after making a change)."),
-    ] = None,
-    at_most: Annotated[
-        float | None,
-        typer.Option(
-            min=0.0,
-            metavar="SECONDS",
-            help="Stop waiting after this long (default: wait as long as requests or labels arrive).",
-        ),
-    ] = None,
-    gate: Annotated[
-        str | None,
-        typer.Option(
-            metavar="agreement|labels",
-            help=(
-                "With labels, both versions answer the labelled, held-out examples of all nodes, "
-                "and sign tests decide as labels arrive (default: agreement, but the confirmed faults for an anomaly "
-                "model that raises alarms)."
-            ),
-            rich_help_panel="Canary and gates",
-        ),
-    ] = None,
-    min_labels: Annotated[
-        int | None,
-        _gate_option(
-            "N", "With --gate labels, held-out labels needed for the first test", LabelGate().min_labels, min=5
-        ),
-    ] = None,
-    significance: Annotated[
-        str | None,
-        _gate_option(
-            "N%", "With --gate labels, how often a version that is no better may pass", LabelGate().significance
-        ),
-    ] = None,
+    model: str = argument(
+        "NAME[:N|:TAG]",
+        "With a version or a gate's option, roll it out. `latest`, or NAME alone, is the newest version that "
+        "is not set aside. Otherwise show the last rollout.",
+        default="",
+    ),
+    job: str = option("", "Name the serving job instead of the model.", "JOB", autocompletion=job_names),
+    canary: str | None = _gate_option(
+        "N%",
+        "Share of the nodes that try it first, at least one; 0% skips canaries and gates",
+        DEFAULT_POLICY.canary,
+    ),
+    min_requests: int | None = _gate_option(
+        "N", "Shadowed requests needed before the gates decide", DEFAULT_POLICY.min_requests, min=1
+    ),
+    min_agreement: str | None = _gate_option(
+        "N%", "Share of the answers that must agree with the old version", DEFAULT_POLICY.min_agreement
+    ),
+    max_slowdown: float | None = _gate_option(
+        "FACTOR",
+        "Highest ratio of the new version's p95 latency to the old one's",
+        DEFAULT_POLICY.max_slowdown,
+        min=0.01,
+    ),
+    max_more_errors: str | None = _gate_option(
+        "N%", "Largest increase of the error rate over the old version", DEFAULT_POLICY.max_more_errors
+    ),
+    load_timeout: float | None = _gate_option(
+        "SECONDS", "Time allowed for a node to fetch and load the new version", DEFAULT_POLICY.load_timeout_s, min=1
+    ),
+    breaking: bool = switch("Allow different inputs, outputs or classes. Canaries cannot compare such versions."),
+    promote: bool = switch("Continue from the canaries to all nodes without checking the gates."),
+    abort: bool = switch("Abort the rollout in progress, and return to the old version."),
+    rollback: bool = switch("Roll back the last rollout, even if it has finished."),
+    wait: bool | None = option(
+        None, "Wait until the rollout ends (default: wait after making a change).", flag="--wait/--no-wait"
+    ),
+    at_most: float | None = option(
+        None, "Stop waiting after this long (default: wait as long as requests or labels arrive).", "SECONDS", min=0.0
+    ),
+    gate: str | None = option(
+        None,
+        "With labels, both versions answer the labelled, held-out examples of all nodes, "
+        "and sign tests decide as labels arrive (default: agreement, but the confirmed faults for an anomaly "
+        "model that raises alarms).",
+        "agreement|labels",
+        rich_help_panel="Canary and gates",
+    ),
+    min_labels: int | None = _gate_option(
+        "N", "With --gate labels, held-out labels needed for the first test", LabelGate().min_labels, min=5
+    ),
+    significance: str | None = _gate_option(
+        "N%", "With --gate labels, how often a version that is no better may pass", LabelGate().significance
+    ),
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
     from foglearn.exporting import roll_out

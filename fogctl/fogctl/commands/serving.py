@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import typer
 
@@ -16,7 +16,7 @@ from fogctl.commands.jobs import AtMostOption, show_serving_progress
 from fogctl.commands.jobs import stop as stop_job
 from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.output import write_note, write_wrapped
 from foglearn.job_polling import RequestClient, brief_status
 from foglearn.serving_jobs import find_serving_job
@@ -27,113 +27,62 @@ COMMAND_NAME: Final = "serve"
 
 def serve(
     session: Session,
-    model: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME[:N]",
-            help="A version that `fogctl model list` shows. NAME alone is the newest that was not cancelled or rejected.",
-        ),
-    ],
-    on: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--on",
-            metavar="KEY=VALUE",
-            help="Nodes that serve: tier=edge, site=hall-2 or label.line=3. "
-            "If repeated, all conditions must hold (default: tier=thing,edge, or all nodes that have a --source).",
-        ),
-    ] = None,
-    source: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--source",
-            metavar="NAME",
-            help="A camera or sensor that feeds the model, by its name under `sources` in agent.yaml. "
-            "Repeat it, or use commas, for several.",
-        ),
-    ] = None,
-    events: Annotated[
-        str | None,
-        typer.Option(
-            metavar="BROKER",
-            help="Publish the answers for the sources on this broker, by its name under `brokers` in agent.yaml.",
-        ),
-    ] = None,
-    hold: Annotated[
-        float | None,
-        typer.Option(
-            metavar="SECONDS", help="Publish only changes that have lasted for this long (default: every answer)."
-        ),
-    ] = None,
-    alarm: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--alarm",
-            metavar="CLASS",
-            help="The classes that are not good, such as rusty,bent. They raise alarms, as anomalies always do.",
-        ),
-    ] = None,
-    count: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--count",
-            metavar="CLASS",
-            help="The classes that a detector reports for the sources, such as person,car (default: all).",
-        ),
-    ] = None,
-    min_score: Annotated[
-        float | None,
-        typer.Option(
-            metavar="SCORE",
-            help="The score from which a detector's box counts for the sources, up to 1 (default: the model's).",
-        ),
-    ] = None,
-    precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
-    cut: Annotated[
-        str | None,
-        typer.Option(
-            metavar="BLOCKS",
-            help=(
-                "Split any model across nodes: auto, none (default), or up to eight blocks to cut after, "
-                "which `fogctl model show` names. `input` has another node run the whole model."
-            ),
-        ),
-    ] = None,
-    via: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--via",
-            metavar="KEY=VALUE",
-            help="Nodes that run the blocks after a cut, as with --on, or node=fog-1 "
-            "(default: nodes of higher tiers, and for a model that is too large also those of the same tier and site).",
-        ),
-    ] = None,
-    objective: Annotated[
-        str | None, typer.Option(help="What the choice of cuts minimises: latency (default), energy or bytes.")
-    ] = None,
-    activations: Annotated[
-        str | None,
-        typer.Option(
-            help=(
-                "Encoding of activations between nodes: "
-                "float32 (default), float16, int8, or a codec such as quantize=4."
-            )
-        ),
-    ] = None,
-    exits: Annotated[
-        str | None,
-        typer.Option(
-            metavar="BLOCKS", help="Early exits: all, none (default), or the blocks whose side heads may answer."
-        ),
-    ] = None,
-    exit_loss: Annotated[
-        float | None,
-        typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5)."),
-    ] = None,
-    name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {COMMAND_NAME}-NAME).")
-    ] = None,
-    stop: Annotated[bool, typer.Option("--stop", help="Stop serving the model, whatever its job is called.")] = False,
+    model: str = argument(
+        "NAME[:N]",
+        "A version that `fogctl model list` shows. NAME alone is the newest that was not cancelled or rejected.",
+    ),
+    on: list[str] | None = option(
+        None,
+        "Nodes that serve: tier=edge, site=hall-2 or label.line=3. "
+        "If repeated, all conditions must hold (default: tier=thing,edge, or all nodes that have a --source).",
+        "KEY=VALUE",
+    ),
+    source: list[str] | None = option(
+        None,
+        "A camera or sensor that feeds the model, by its name under `sources` in agent.yaml. "
+        "Repeat it, or use commas, for several.",
+        "NAME",
+    ),
+    events: str | None = option(
+        None, "Publish the answers for the sources on this broker, by its name under `brokers` in agent.yaml.", "BROKER"
+    ),
+    hold: float | None = option(
+        None, "Publish only changes that have lasted for this long (default: every answer).", "SECONDS"
+    ),
+    alarm: list[str] | None = option(
+        None, "The classes that are not good, such as rusty,bent. They raise alarms, as anomalies always do.", "CLASS"
+    ),
+    count: list[str] | None = option(
+        None, "The classes that a detector reports for the sources, such as person,car (default: all).", "CLASS"
+    ),
+    min_score: float | None = option(
+        None, "The score from which a detector's box counts for the sources, up to 1 (default: the model's).", "SCORE"
+    ),
+    precision: str = option("float32", "Precision of the weights: float32, float16 or int8."),
+    cut: str | None = option(
+        None,
+        "Split any model across nodes: auto, none (default), or up to eight blocks to cut after, "
+        "which `fogctl model show` names. `input` has another node run the whole model.",
+        "BLOCKS",
+    ),
+    via: list[str] | None = option(
+        None,
+        "Nodes that run the blocks after a cut, as with --on, or node=fog-1 "
+        "(default: nodes of higher tiers, and for a model that is too large also those of the same tier and site).",
+        "KEY=VALUE",
+    ),
+    objective: str | None = option(None, "What the choice of cuts minimises: latency (default), energy or bytes."),
+    activations: str | None = option(
+        None, "Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4."
+    ),
+    exits: str | None = option(
+        None, "Early exits: all, none (default), or the blocks whose side heads may answer.", "BLOCKS"
+    ),
+    exit_loss: float | None = option(
+        None, "Percentage points of accuracy that early exits may cost (default: 0.5).", "POINTS"
+    ),
+    name: str | None = option(None, f"Name of the job (default: {COMMAND_NAME}-NAME).", "NAME"),
+    stop: bool = switch("Stop serving the model, whatever its job is called."),
     sets: SetOption = None,
     at_most: AtMostOption = None,
 ) -> None:

@@ -13,9 +13,8 @@ from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
-import typer
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -30,7 +29,7 @@ from fogctl.commands.demo import broker_traffic_lines, summary_json
 from fogctl.commands.jobs import DetailsOption
 from fogctl.commands.ui import require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.output import (
     Output,
     format_bytes,
@@ -72,97 +71,42 @@ class SimResult(Struct, frozen=True):
 
 def sim(
     session: Session,
-    job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
+    job: Path = argument("JOB", "The job file."),
     name: NameOption = None,
     sets: SetOption = None,
-    nodes: Annotated[
-        int | None,
-        typer.Option(
-            "--nodes",
-            min=1,
-            max=MAX_NODES,
-            help=(
-                "Number of nodes with data, in addition to one cloud node (default: "
-                "as many as the job names, otherwise 4)."
-            ),
-        ),
-    ] = None,
-    topology: Annotated[
-        Path | None,
-        typer.Option(
-            "--topology",
-            metavar="FILE",
-            help="YAML file that lists all nodes by tier and site. Use it instead of --nodes.",
-        ),
-    ] = None,
-    links: Annotated[
-        str,
-        typer.Option(
-            "--links",
-            metavar="NAME|FILE",
-            help=(
-                "Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, "
-                "or a YAML file that describes links and nodes."
-            ),
-        ),
-    ] = DEFAULT_LINKS,
-    level: Annotated[
-        LinkLevel,
-        typer.Option(
-            "--level",
-            help=(
-                "With chunk, messages travel in frames of 256 KiB as in a real fleet. "
-                "With message, each is one frame, which is faster for large models on many nodes."
-            ),
-        ),
-    ] = LinkLevel.CHUNK,
-    faults: Annotated[
-        Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")
-    ] = None,
-    trace: Annotated[
-        Path | None,
-        typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line."),
-    ] = None,
-    out: Annotated[
-        Path | None,
-        typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does."),
-    ] = None,
-    local: Annotated[
-        bool,
-        typer.Option(
-            "--local",
-            help=(
-                "Only train, without links, times, bytes and energy. "
-                "It is faster, and learns the same unless timing matters."
-            ),
-        ),
-    ] = False,
-    seed: Annotated[
-        int,
-        typer.Option(
-            "--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed."
-        ),
-    ] = 0,
-    seeds: Annotated[
-        int,
-        typer.Option(
-            "--seeds",
-            min=1,
-            max=1000,
-            metavar="K",
-            help="Run K times, and increase the seeds of the fleet and the job by one each time.",
-        ),
-    ] = 1,
-    parallel: Annotated[
-        int,
-        typer.Option(
-            "--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same."
-        ),
-    ] = 1,
-    limit: Annotated[
-        float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")
-    ] = 86_400.0,
-    ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
+    nodes: int | None = option(
+        None,
+        "Number of nodes with data, in addition to one cloud node (default: as many as the job names, otherwise 4).",
+        min=1,
+        max=MAX_NODES,
+    ),
+    topology: Path | None = option(
+        None, "YAML file that lists all nodes by tier and site. Use it instead of --nodes.", "FILE"
+    ),
+    links: str = option(
+        DEFAULT_LINKS,
+        "Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, "
+        "or a YAML file that describes links and nodes.",
+        "NAME|FILE",
+    ),
+    level: LinkLevel = option(
+        LinkLevel.CHUNK,
+        "With chunk, messages travel in frames of 256 KiB as in a real fleet. "
+        "With message, each is one frame, which is faster for large models on many nodes.",
+    ),
+    faults: Path | None = option(None, "YAML file with a schedule of faults to inject.", "FILE"),
+    trace: Path | None = option(None, "Write the event log to this file, one JSON object per line.", "FILE"),
+    out: Path | None = option(None, "Write the result to this folder, as `fogctl job result` does.", "DIR"),
+    local: bool = switch(
+        "Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters."
+    ),
+    seed: int = option(0, "Seed for the differences between nodes, jitter and packet loss. The job has its own seed."),
+    seeds: int = option(
+        1, "Run K times, and increase the seeds of the fleet and the job by one each time.", "K", min=1, max=1000
+    ),
+    parallel: int = option(1, "Run the seeds in N processes. The results are the same.", "N", min=1, max=256),
+    limit: float = option(86_400.0, "Give up after this many simulated seconds.", "SECONDS", min=1),
+    ui: bool = switch("Show the finished run in a browser, until Ctrl-C."),
     allow_model: AllowModelOption = None,
     details: DetailsOption = False,
 ) -> None:

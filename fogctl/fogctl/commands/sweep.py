@@ -9,9 +9,7 @@ import json
 import warnings
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed
@@ -19,7 +17,7 @@ from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.text import format_duration
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowModelOption, SetOption, parse_overrides
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 from fogctl.show.output import format_bytes, format_metric_value, format_table, metric_label
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import interrupt_on_signals
@@ -30,36 +28,19 @@ if TYPE_CHECKING:
 
 def sweep(
     session: Session,
-    job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
-    grid: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=A,B", help="Values to try for a key of the job, such as train.lr=0.01,0.1. Repeatable."
-        ),
-    ] = None,
-    seeds: Annotated[
-        int, typer.Option(min=1, max=1000, metavar="K", help="Run each combination K times, with a rising seed.")
-    ] = 1,
+    job: Path = argument("JOB", "The job file."),
+    grid: list[str] | None = option(
+        None, "Values to try for a key of the job, such as train.lr=0.01,0.1. Repeatable.", "KEY=A,B"
+    ),
+    seeds: int = option(1, "Run each combination K times, with a rising seed.", "K", min=1, max=1000),
     sets: SetOption = None,
-    live: Annotated[
-        bool, typer.Option("--live", help="Run the jobs on your fleet. Without it, they are simulated.")
-    ] = False,
-    parallel: Annotated[
-        int, typer.Option(min=1, max=256, metavar="N", help="Simulate in N processes, or keep N jobs submitted.")
-    ] = 1,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Repeat the runs that an earlier sweep has finished.")] = False,
-    nodes: Annotated[
-        int | None, typer.Option(min=1, max=MAX_NODES, help="Number of simulated nodes with data, as in `fogctl sim`.")
-    ] = None,
-    topology: Annotated[
-        str, typer.Option(metavar="FILE", help="YAML file that lists the simulated nodes, as in `fogctl sim`.")
-    ] = "",
-    links: Annotated[
-        str, typer.Option(metavar="NAME|FILE", help="Model of the simulated links, as in `fogctl sim`.")
-    ] = "wifi",
-    local: Annotated[
-        bool, typer.Option("--local", help="Only train, without simulating links, times and bytes. It is faster.")
-    ] = False,
+    live: bool = switch("Run the jobs on your fleet. Without it, they are simulated."),
+    parallel: int = option(1, "Simulate in N processes, or keep N jobs submitted.", "N", min=1, max=256),
+    fresh: bool = switch("Repeat the runs that an earlier sweep has finished."),
+    nodes: int | None = option(None, "Number of simulated nodes with data, as in `fogctl sim`.", min=1, max=MAX_NODES),
+    topology: str = option("", "YAML file that lists the simulated nodes, as in `fogctl sim`.", "FILE"),
+    links: str = option("wifi", "Model of the simulated links, as in `fogctl sim`.", "NAME|FILE"),
+    local: bool = switch("Only train, without simulating links, times and bytes. It is faster."),
     allow_model: AllowModelOption = None,
 ) -> None:
     """Run a job for every combination of some values, and print a table of the results.

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import typer
 from msgspec import Struct
 
 from fog_common.errors import Unreachable
@@ -18,7 +17,7 @@ from fog_common.wire.api.fleet import FleetOverview, OverviewJob, OverviewNode
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
-from fogctl.session import Session
+from fogctl.session import Session, option, switch
 from fogctl.show.layout import MIN_PROSE_WIDTH, wrap_line
 from fogctl.show.output import (
     SPARKLINE_BARS,
@@ -68,12 +67,8 @@ STATE_STYLES: Final = {OFFLINE: "red", UNKNOWN: "dim", FAILED: "red"}
 
 def top(
     session: Session,
-    once: Annotated[
-        bool, typer.Option("--once", help="Print one snapshot and exit. This is the default without a terminal.")
-    ] = False,
-    interval: Annotated[
-        float, typer.Option(min=0.2, max=3600.0, metavar="SECONDS", help="Seconds between refreshes.")
-    ] = 2.0,
+    once: bool = switch("Print one snapshot and exit. This is the default without a terminal."),
+    interval: float = option(2.0, "Seconds between refreshes.", "SECONDS", min=0.2, max=3600.0),
 ) -> None:
     """Show nodes, jobs and traffic live, until Ctrl-C."""
     with session.client() as client:

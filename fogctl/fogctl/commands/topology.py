@@ -6,26 +6,18 @@ The tree is that of one job, or of the whole fleet.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
-
-import typer
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadTree
 from fogctl.jobfile import read_job_spec
-from fogctl.session import Session
+from fogctl.session import Session, argument, option
 
 
 def topology(
     session: Session,
-    job: Annotated[
-        str | None,
-        typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown."),
-    ] = None,
-    out: Annotated[
-        Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")
-    ] = None,
+    job: str | None = argument("JOB|FILE", "A job or a job file. Without it, the whole fleet is shown.", default=None),
+    out: Path | None = option(None, "Write a diagram: .svg, or .dot for Graphviz.", "FILE"),
 ) -> None:
     """Show the tree of a job, of a job file as it would be placed now, or of the whole fleet."""
     from fogctl.show import draw

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
@@ -20,7 +20,7 @@ from fog_common.wire.text import path_argument
 from fogctl.commands.jobs import AtMostOption, DetailsOption, follow_to_end
 from fogctl.commands.recordings import OnOption
 from fogctl.jobfile import SetOption, parse_overrides, read_job_spec, validate_job
-from fogctl.session import Session
+from fogctl.session import Session, argument, option
 from fogctl.show.output import write_line, write_note
 
 if TYPE_CHECKING:
@@ -37,28 +37,14 @@ EPILOG: Final = (
 
 def train(
     session: Session,
-    data: Annotated[
-        str, typer.Argument(metavar="DATASET", help="A data set of the nodes, or a folder or file of this machine.")
-    ],
-    label: Annotated[str, typer.Option(metavar="COLUMN", help="The column to predict, or that marks faults.")] = "",
-    task: Annotated[
-        str,
-        typer.Option(
-            "--task", metavar="TASK", help="classes, numbers, anomalies, forecast or boxes (default: from the data)."
-        ),
-    ] = "",
-    name: Annotated[
-        str, typer.Option("--name", metavar="NAME", help="Name of the model (default: that of the data set).")
-    ] = "",
+    data: str = argument("DATASET", "A data set of the nodes, or a folder or file of this machine."),
+    label: str = option("", "The column to predict, or that marks faults.", "COLUMN"),
+    task: str = option("", "classes, numbers, anomalies, forecast or boxes (default: from the data).", "TASK"),
+    name: str = option("", "Name of the model (default: that of the data set).", "NAME"),
     on: OnOption = None,
     sets: SetOption = None,
-    write: Annotated[
-        Path | None,
-        typer.Option("--out", metavar="FILE", help="Write the chosen job to a new file, and train nothing."),
-    ] = None,
-    job: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Train on this machine with this job file, as from --out.")
-    ] = None,
+    write: Path | None = option(None, "Write the chosen job to a new file, and train nothing.", "FILE", flag="--out"),
+    job: Path | None = option(None, "Train on this machine with this job file, as from --out.", "FILE"),
     at_most: AtMostOption = None,
     details: DetailsOption = False,
 ) -> None:

@@ -19,7 +19,7 @@ import typer
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import Ping
-from fogctl.session import Session
+from fogctl.session import Session, option, switch
 from fogctl.stopping import interrupt_on_signals
 
 if TYPE_CHECKING:
@@ -35,19 +35,12 @@ WriteOption = Annotated[
 def ui(
     session: Session,
     write: WriteOption = False,
-    host: Annotated[
-        str,
-        typer.Option(metavar="ADDRESS", help="Address to listen on. Beyond loopback it needs TLS and --token-file."),
-    ] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0 takes a free one.")] = 8780,
-    token_file: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="File with the token (default: a new one for each start).")
-    ] = None,
-    tls_cert: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Certificate of this server, in PEM format.")
-    ] = None,
-    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Private key of that certificate.")] = None,
-    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the link.")] = False,
+    host: str = option("127.0.0.1", "Address to listen on. Beyond loopback it needs TLS and --token-file.", "ADDRESS"),
+    port: int = option(8780, "Port to listen on. 0 takes a free one.", min=0, max=65_535),
+    token_file: Path | None = option(None, "File with the token (default: a new one for each start).", "FILE"),
+    tls_cert: Path | None = option(None, "Certificate of this server, in PEM format.", "FILE"),
+    tls_key: Path | None = option(None, "Private key of that certificate.", "FILE"),
+    no_browser: bool = switch("Only print the link."),
 ) -> None:
     """Show the fleet in a browser, and serve the HTTP API, until Ctrl-C.
 

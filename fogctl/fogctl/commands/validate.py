@@ -8,21 +8,19 @@ takes a loop file, which describes how a served model is retrained as labels arr
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
-import typer
 from msgspec import UNSET
 
 from fog_common.config import Document
 from fog_learning.job.sections import JobFile, job_spec
 from fogctl.jobfile import NameOption, SetOption, validate_job, with_overrides
-from fogctl.session import Session
+from fogctl.session import Session, argument
 
 
 def validate(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file, or a loop file.")],
+    file: Path = argument("FILE", "The job file, or a loop file."),
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
-
-import typer
+from typing import Final
 
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.alarms import WatchStatus
 from fog_common.wire.api.requests import ListWatches, StopWatch
 from fogctl.selection import parse_learning_s, parse_node_selector
-from fogctl.session import Session
+from fogctl.session import Session, argument, option, switch
 
 FOLLOW_S: Final = 180.0
 """A slow sensor needs hours for its first model, and nobody should wait for that."""
@@ -19,51 +17,30 @@ FOLLOW_S: Final = 180.0
 
 def watch(
     session: Session,
-    source: Annotated[
-        str,
-        typer.Argument(
-            metavar="SOURCE", help="A sensor or camera under `sources` in agent.yaml. Without one, list the watches."
-        ),
-    ] = "",
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Name of the model (default: SOURCE).")] = "",
-    learn: Annotated[
-        str | None,
-        typer.Option(metavar="TIME", help="How long each machine is learned, such as 10m or 2d (default: 7d)."),
-    ] = None,
-    on: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--on",
-            metavar="KEY=VALUE",
-            help="Only these nodes: tier=edge, site=hall-2 or label.line=3 (default: all that have the source, now or later).",
-        ),
-    ] = None,
-    events: Annotated[
-        str,
-        typer.Option(
-            metavar="BROKER", help="Publish events on this broker, by its name under `brokers` in agent.yaml."
-        ),
-    ] = "",
-    hold: Annotated[
-        float | None,
-        typer.Option(
-            metavar="SECONDS",
-            min=0,
-            max=86_400,
-            help="How long an anomaly must last (default: 2, and none for a folder or for parts).",
-        ),
-    ] = None,
-    notify_provisional: Annotated[
-        bool, typer.Option("--notify-provisional", help="Send messages also while a machine is still learning.")
-    ] = False,
-    sets: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--set", metavar="KEY=VALUE", help="A key of the training job, as in data.windows.length=20. Repeatable."
-        ),
-    ] = None,
-    stop: Annotated[bool, typer.Option("--stop", help="Stop watching. The model and the alarms stay.")] = False,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Do not wait for the first model.")] = False,
+    source: str = argument(
+        "SOURCE", "A sensor or camera under `sources` in agent.yaml. Without one, list the watches.", default=""
+    ),
+    name: str = option("", "Name of the model (default: SOURCE).", "NAME"),
+    learn: str | None = option(None, "How long each machine is learned, such as 10m or 2d (default: 7d).", "TIME"),
+    on: list[str] | None = option(
+        None,
+        "Only these nodes: tier=edge, site=hall-2 or label.line=3 (default: all that have the source, now or later).",
+        "KEY=VALUE",
+    ),
+    events: str = option("", "Publish events on this broker, by its name under `brokers` in agent.yaml.", "BROKER"),
+    hold: float | None = option(
+        None,
+        "How long an anomaly must last (default: 2, and none for a folder or for parts).",
+        "SECONDS",
+        min=0,
+        max=86_400,
+    ),
+    notify_provisional: bool = switch("Send messages also while a machine is still learning."),
+    sets: list[str] | None = option(
+        None, "A key of the training job, as in data.windows.length=20. Repeatable.", "KEY=VALUE", flag="--set"
+    ),
+    stop: bool = switch("Stop watching. The model and the alarms stay."),
+    no_wait: bool = switch("Do not wait for the first model."),
 ) -> None:
     """Learn what is normal for the machines of a sensor or a camera, and raise alarms.
 
