@@ -11,7 +11,6 @@ import yaml
 
 from fog_common.config.editing import parse_mapping, to_flow_yaml
 from fog_common.errors import ConfigError
-from fog_common.system.yaml_tabs import TabLoader
 from fog_common.wire.serving.alarms import CONSENT_LINE
 
 HOW_TO_CONSENT: Final = f"add `{CONSENT_LINE}` under `policy`, and name who sees them in `policy.capture.labellers`"
@@ -37,7 +36,7 @@ def with_consent(text: str, operators: Sequence[str]) -> str:
         else:
             additions = [{"capture": {"labellers": [name]}} for name in reversed(added)]
             for addition in filter(None, [*additions, alarms]):
-                root = yaml.compose(text, TabLoader)
+                root = yaml.compose(text, yaml.SafeLoader)
                 assert root is not None
                 text = _insert(text, root, {"policy": addition})
         if parse_mapping(text) == settings | {"policy": wanted}:

@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from fog_common.system.yaml_tabs import load_yaml
+
 from fog_common import config
 from fog_common.config.editing import replace_keys, to_flow_yaml
 from fog_common.errors import ConfigError
@@ -27,7 +29,6 @@ from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.system.credentials import write_text_atomically
 from fog_common.system.ports import HOST
-from fog_common.system.yaml_tabs import load_yaml
 from fog_coordinator.shell.config import RabbitMQConfig
 from foglearn.fleet import config_edits, mosquitto, rabbitmq, site_folder
 from foglearn.fleet.broker import find_mosquitto

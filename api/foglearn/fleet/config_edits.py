@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fog_common.system.yaml_tabs import load_yaml
+import yaml
 
 SECTIONS: Final = ("nodes", "operators")
 
@@ -21,12 +21,12 @@ def add_empty_sections(text: str) -> str:
 
 def yaml_scalar(text: str) -> str:
     """Quote an id if YAML would not read it back as the same string, as with `no` and `007`."""
-    return text if load_yaml(text) == text else f'"{text}"'
+    return text if yaml.safe_load(text) == text else f'"{text}"'
 
 
 def read_section(text: str, section: str) -> dict[str, Any]:
     """Return the entries of a section in any YAML style, or an empty dict if the section is missing."""
-    return (load_yaml(text) or {}).get(section) or {}
+    return (yaml.safe_load(text) or {}).get(section) or {}
 
 
 def is_allowlist(text: str, section: str) -> bool:
@@ -34,7 +34,7 @@ def is_allowlist(text: str, section: str) -> bool:
 
     A file that lacks the section admits everyone.
     """
-    return section in (load_yaml(text) or {})
+    return section in (yaml.safe_load(text) or {})
 
 
 def add_entries(text: str, section: str, entries: Mapping[str, str]) -> tuple[str, dict[str, str]]:

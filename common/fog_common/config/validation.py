@@ -1,47 +1,180 @@
-"""Checks the plain data read from a configuration or job file against a type, such as a msgspec struct.
+"""Converts the plain data of a configuration or job file to a type, such as a msgspec struct.
 
-Each mismatch is described in words that a user can act on. The functions walk the value together with msgspec's
-description of the type (`msgspec.inspect`).
+msgspec decides what fits. But it stops at the first fault, and names neither the allowed values nor the key in a
+mapping. So it is given one value at a time, from the leaves up, and each refusal is put in words that a user can act on.
 """
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
+import msgspec
 import msgspec.inspect as kinds
-from msgspec.structs import replace
 
 from fog_common.config.passwords import hide_passwords
+from fog_common.errors import ConfigError
 from fog_common.urls import without_password
 
 KeyPath = tuple[str | int, ...]
 """The location of a value, as the mapping keys and list indices that lead to it from the root."""
+MAX_DEPTH: Final = 24
+"""How many levels deep a file may nest."""
+MAX_VALUE_DEPTH: Final = MAX_DEPTH + 4
+"""How deep a value may nest. It is more than a file may, because the value may contain a file."""
+MAX_PROBLEMS: Final = 21
+_LISTS: Final = (list, tuple, set, frozenset, Sequence)
 _SECRET_KEY_PATTERN = re.compile("password|secret")
 """Matches the names of keys whose values must never appear in an error."""
 _BOOLEAN_WORDS = {"on": True, "yes": True, "off": False, "no": False}
 
 
-def find_problems(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
-    """Yield (path, message) for each part of a value that does not fit the type, in the order of the file.
-
-    `path` is the location of the value itself. A value without problems may still fail to construct, for example in a
-    `__post_init__`.
-    """
-    return _find_problems(value, _type_info(type), path)
+class _EnoughProblems(Exception):
+    pass
 
 
-def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str], path: KeyPath = ()) -> Any:
-    """Return a copy of the value in which scalars are converted wherever the type accepts only one kind.
+class Conversion:
+    """The conversion of the value at `path`. Its `result` is valid only without `problems` and `failed_checks`.
 
-    `on`, `off`, `yes` and `no` become booleans, numbers become text, and quoted numbers become numbers.
     `number_literals` holds each number, quoted or not, as it was written, because 1.10 and 1.1 are different names.
     """
-    return _coerce_scalars(value, _type_info(type), number_literals, path)
+
+    def __init__(self, value: Any, type: Any, path: KeyPath, number_literals: Mapping[KeyPath, str]) -> None:
+        self.problems: list[tuple[KeyPath, str]] = []
+        """The parts that do not fit their type, in the order of the file."""
+        self.failed_checks: list[tuple[KeyPath, Exception]] = []
+        """The structs whose `__post_init__` has raised an error."""
+        self._root = path
+        self._number_literals = number_literals
+        with contextlib.suppress(_EnoughProblems):
+            self.result = self._convert(value, type, path)
+
+    def _report(self, path: KeyPath, text: str) -> None:
+        self.problems.append((path, text))
+        if len(self.problems) == MAX_PROBLEMS:
+            raise _EnoughProblems
+
+    @property
+    def _faults(self) -> int:
+        return len(self.problems) + len(self.failed_checks)
+
+    def _convert(self, value: Any, type: Any, path: KeyPath) -> Any:
+        if len(path) > len(self._root) + MAX_VALUE_DEPTH:
+            self._report(path[: len(self._root) + 2], f"nested deeper than {MAX_VALUE_DEPTH} levels")
+            return None
+        members = _members(type)
+        if isinstance(value, float) and not math.isfinite(value):
+            expected = "a finite number" if Any in members else describe_type(type)
+            self._report(path, f"expected {expected}, got {value}")
+            return None
+        known_faults = self._faults
+        items = value
+        if isinstance(value, Mapping):
+            if structs := [member for member in members if hasattr(member, "__struct_fields__")]:
+                return self._convert_struct(value, structs, path)
+            if (types := _item_types(members, (dict, Mapping))) is not None:
+                items = self._convert_dict(value, types or (Any, Any), path)
+        elif isinstance(value, list | tuple) and (types := _item_types(members, _LISTS)) is not None:
+            types = tuple(each for each in types if each is not ...) or (Any,)  # only a tuple has several
+            items = [self._convert(item, types[i % len(types)], (*path, i)) for i, item in enumerate(value)]
+        if Any in members:
+            return value
+        if self._faults > known_faults:
+            return None
+        for spelling in self._spellings(items, members, path):
+            try:
+                return msgspec.convert(spelling, type)
+            except msgspec.ValidationError as error:
+                reason = str(error)
+        shown = self._number_literals.get(path, value) if str in members else value
+        lacks_words = (isinstance(value, Mapping) and items is not value) or "a value" in describe_type(type).split(
+            " or "
+        )
+        self._report(path, reason if lacks_words else _mismatch_message(shown, type, path))
+        return None
+
+    def _spellings(self, value: Any, members: list[Any], path: KeyPath) -> Iterator[Any]:
+        """Yield a value, and then what else it may mean: `on` a boolean, "12" a number, and 12 a name."""
+        yield value
+        literal = self._number_literals.get(path)
+        if isinstance(value, str):
+            if literal:
+                yield int(value) if value.lstrip("+-").isdecimal() else float(value)
+            elif value.lower() in _BOOLEAN_WORDS:
+                yield _BOOLEAN_WORDS[value.lower()]
+        elif literal and int not in members and float not in members:  # a number that is out of range is no text
+            yield literal
+
+    def _convert_dict(self, value: Mapping[Any, Any], types: tuple[Any, ...], path: KeyPath) -> dict[Any, Any]:
+        key_type, item_type = types
+        items = {}
+        for key, item in value.items():
+            try:
+                msgspec.convert(key, key_type)
+            except msgspec.ValidationError:
+                self._report((*path, str(key)), f"as a key, expected {describe_type(key_type)}")
+            items[key] = self._convert(item, item_type, (*path, str(key)))
+        return items
+
+    def _convert_struct(self, value: Mapping[Any, Any], structs: list[Any], path: KeyPath) -> Any:
+        struct = structs[0]
+        tag_field = struct.__struct_config__.tag_field
+        if len(structs) > 1:
+            structs_by_tag = {each.__struct_config__.tag: each for each in structs}
+            tag, tags = value.get(tag_field), sorted(structs_by_tag)
+            if tag is None:
+                self._report(path, f"key {tag_field!r} is missing; expected one of {', '.join(tags)}")
+                return None
+            if tag not in tags:
+                self._report((*path, tag_field), unknown_name_message(str(tag), tags, tag_field))
+                return None
+            struct = structs_by_tag[tag]
+        fields = _fields(struct)
+        known_faults = self._faults
+        items = dict(value)
+        for key, item in value.items():
+            if key in fields:
+                items[key] = self._convert(item, fields[key].type, (*path, key))
+            elif key == "password" and "password_file" in fields:
+                advice = "put the password in a file of its own, and name that in `password_file`"
+                self._report((*path, key), advice)
+            elif struct.__struct_config__.forbid_unknown_fields and key != tag_field:
+                self._report((*path, str(key)), unknown_name_message(str(key), list(fields)))
+        for name, field in fields.items():
+            if field.required and name not in value:
+                self._report(path, f"key {name!r} is missing; expected {describe_type(field.type)}")
+        if self._faults > known_faults:
+            return None
+        try:
+            return msgspec.convert(items, struct)
+        except (msgspec.ValidationError, ConfigError) as error:
+            self.failed_checks.append((path, error))
+            return None
+
+
+def _members(type: Any) -> list[Any]:
+    """Return the members of a union, or else the type itself, without constraints."""
+    if get_origin(type) is Annotated:
+        return _members(get_args(type)[0])
+    if get_origin(type) in (Union, UnionType):
+        return [member for option in get_args(type) for member in _members(option)]
+    return [type]
+
+
+def _item_types(members: list[Any], containers: tuple[type, ...]) -> tuple[Any, ...] | None:
+    """Return the parameters of the member that is one of these containers or Any, or None if there is none."""
+    return next((get_args(each) for each in members if each is Any or (get_origin(each) or each) in containers), None)
+
+
+@cache
+def _fields(struct: Any) -> dict[str, msgspec.structs.FieldInfo]:
+    return {field.encode_name: field for field in msgspec.structs.fields(struct)}
 
 
 def unknown_name_message(name: str, allowed: list[str], noun: str = "key") -> str:
@@ -53,76 +186,11 @@ def unknown_name_message(name: str, allowed: list[str], noun: str = "key") -> st
 
 def describe_type(type: Any) -> str:
     """Describe the values that a type allows in plain words, such as 'an integer ≥ 1'."""
-    return _describe_type_info(_type_info(type))
+    return _describe_type_info(kinds.type_info(type))
 
 
-@cache
-def _type_info(type: Any) -> kinds.Type:
-    """Return msgspec's description of a type. It is cached, because building it takes longer than checking a value."""
-    return kinds.type_info(type)
-
-
-def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
-    match type_info:
-        case kinds.StructType(array_like=False, tag_field=None):
-            if not isinstance(value, Mapping):
-                yield path, _mismatch_message(value, type_info, path)
-                return
-            fields = {field.encode_name: field for field in type_info.fields}
-            for key, item in value.items():
-                if key in fields:
-                    yield from _find_problems(item, fields[key].type, (*path, key))
-                elif key == "password" and "password_file" in fields:
-                    yield (*path, key), "put the password in a file of its own, and name that in `password_file`"
-                elif type_info.forbid_unknown_fields:
-                    yield (*path, str(key)), unknown_name_message(str(key), list(fields))
-            for name, field in fields.items():
-                if field.required and name not in value:
-                    yield path, f"key {name!r} is missing; expected {_describe_type_info(field.type)}"
-        case kinds.DictType():
-            if not isinstance(value, Mapping):
-                yield path, _mismatch_message(value, type_info, path)
-                return
-            for key, item in value.items():
-                if not _matches_type(key, type_info.key_type):
-                    yield (*path, str(key)), f"as a key, expected {_describe_type_info(type_info.key_type)}"
-                yield from _find_problems(item, type_info.value_type, (*path, str(key)))
-        case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
-            size = len(value) if isinstance(value, list | tuple) else -1  # anything but a list fails the next check
-            if size < (type_info.min_length or 0) or (type_info.max_length is not None and size > type_info.max_length):
-                yield path, _mismatch_message(value, type_info, path)
-                return
-            for index, item in enumerate(value):
-                yield from _find_problems(item, type_info.item_type, (*path, index))
-        case kinds.TupleType():
-            if not isinstance(value, list | tuple) or len(value) != len(type_info.item_types):
-                yield path, _mismatch_message(value, type_info, path)
-                return
-            for index, (item, item_type) in enumerate(zip(value, type_info.item_types, strict=True)):
-                yield from _find_problems(item, item_type, (*path, index))
-        case kinds.UnionType() if structs_by_tag := _structs_by_tag(type_info):
-            yield from _tagged_union_problems(value, structs_by_tag, path)
-        case kinds.UnionType():
-            problems_by_option = [list(_find_problems(value, option, path)) for option in type_info.types]
-            if all(problems_by_option):
-                # No member of the union fits. If just one comes close, its problems say more than the union's would.
-                nested_problems = [
-                    problems for problems in problems_by_option if _has_right_outer_shape(problems, path)
-                ]
-                if len(nested_problems) == 1:
-                    yield from nested_problems[0]
-                else:
-                    yield path, _mismatch_message(value, type_info, path)
-        case kinds.AnyType():
-            yield from _non_finite_problems(value, path)
-        case kinds.Metadata() if not isinstance(type_info.type, kinds.StrType | kinds.IntType | kinds.FloatType):
-            yield from _find_problems(value, type_info.type, path)
-        case _:
-            if not _matches_type(value, type_info):
-                yield path, _mismatch_message(value, type_info, path)
-
-
-def _mismatch_message(value: Any, type_info: kinds.Type, path: KeyPath) -> str:
+def _mismatch_message(value: Any, type: Any, path: KeyPath) -> str:
+    type_info = kinds.type_info(type)
     message = f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
     if isinstance(type_info, kinds.StructType) and isinstance(value, str):
         scheme = value.partition("://")[0]
@@ -130,138 +198,6 @@ def _mismatch_message(value: Any, type_info: kinds.Type, path: KeyPath) -> str:
         if "://" in value and scheme in text_keys:  # an address stands in place of the section that has a key for it
             return f'{message}; write {{{scheme}: "ADDRESS"}}'
     return message
-
-
-def _has_right_outer_shape(problems: list[tuple[KeyPath, str]], path: KeyPath) -> bool:
-    """Whether the first problem of the value at `path` lies deeper down, or is only a missing key."""
-    problem_path, message = problems[0]
-    return problem_path != path or message.startswith("key ")
-
-
-def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[KeyPath, str], path: KeyPath) -> Any:
-    match type_info, value:
-        case kinds.BoolType(), str():
-            return _BOOLEAN_WORDS.get(value.lower(), value)
-        case kinds.IntType() | kinds.FloatType(), str() if path in number_literals:
-            return int(value) if value.lstrip("+-").isdecimal() else float(value)
-        case kinds.StrType(), int() | float():
-            return number_literals.get(path, value)
-        case kinds.StructType(), dict() if (
-            type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag
-        ):
-            fields = {field.encode_name: field.type for field in type_info.fields}
-            return {
-                key: _coerce_scalars(item, fields[key], number_literals, (*path, key)) if key in fields else item
-                for key, item in value.items()
-            }
-        case kinds.DictType(), dict():
-            return {
-                key: _coerce_scalars(item, type_info.value_type, number_literals, (*path, str(key)))
-                for key, item in value.items()
-            }
-        case kinds.CollectionType(), list() | tuple():
-            return [
-                _coerce_scalars(item, type_info.item_type, number_literals, (*path, index))
-                for index, item in enumerate(value)
-            ]
-        case kinds.TupleType(), list() | tuple() if len(value) == len(type_info.item_types):
-            return [
-                _coerce_scalars(item, item_type, number_literals, (*path, index))
-                for index, (item, item_type) in enumerate(zip(value, type_info.item_types, strict=True))
-            ]
-        case kinds.UnionType(), _ if any(_find_problems(value, type_info, path)):
-            if isinstance(value, int | float) and any(
-                isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types
-            ):
-                return value  # a number that is out of range must not be accepted as text instead
-            for option in type_info.types:
-                coerced = _coerce_scalars(value, option, number_literals, path)
-                if coerced != value:
-                    return coerced
-            return value
-        case kinds.Metadata(), _:
-            return _coerce_scalars(value, type_info.type, number_literals, path)
-        case _:
-            return value
-
-
-def _structs_by_tag(type_info: kinds.UnionType) -> dict[str, kinds.StructType]:
-    """Return the union's structs by tag, or an empty dict unless all its members are tagged structs."""
-    structs_by_tag = {
-        option.tag: option
-        for option in type_info.types
-        if isinstance(option, kinds.StructType) and isinstance(option.tag, str)
-    }
-    return structs_by_tag if len(structs_by_tag) == len(type_info.types) else {}
-
-
-def _tagged_union_problems(
-    value: Any, structs_by_tag: dict[str, kinds.StructType], path: KeyPath
-) -> Iterator[tuple[KeyPath, str]]:
-    tag_field = str(next(iter(structs_by_tag.values())).tag_field)
-    if not isinstance(value, Mapping):
-        yield path, f"expected a mapping with the key {tag_field!r}, got {_format_redacted_value(path, value)}"
-        return
-    rest = dict(value)
-    tag = rest.pop(tag_field, None)
-    if tag is None:
-        yield path, f"key {tag_field!r} is missing; expected one of {', '.join(sorted(structs_by_tag))}"
-    elif not isinstance(tag, str) or tag not in structs_by_tag:
-        yield (*path, tag_field), unknown_name_message(str(tag), list(structs_by_tag), tag_field)
-    else:
-        yield from _find_problems(rest, replace(structs_by_tag[tag], tag_field=None), path)
-
-
-def _non_finite_problems(value: Any, path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
-    if isinstance(value, float) and not math.isfinite(value):
-        yield path, f"expected a finite number, got {value}"
-    elif isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from _non_finite_problems(item, (*path, str(key)))
-    elif isinstance(value, list | tuple):
-        for index, item in enumerate(value):
-            yield from _non_finite_problems(item, (*path, index))
-
-
-def _matches_type(value: Any, type_info: kinds.Type) -> bool:
-    match type_info:
-        case kinds.IntType():
-            return isinstance(value, int) and not isinstance(value, bool) and _is_within_bounds(value, type_info)
-        case kinds.FloatType():
-            return (
-                isinstance(value, int | float)
-                and not isinstance(value, bool)
-                and math.isfinite(value)
-                and _is_within_bounds(value, type_info)
-            )
-        case kinds.BoolType():
-            return isinstance(value, bool)
-        case kinds.NoneType():
-            return value is None
-        case kinds.LiteralType():
-            return any(value == option and type(value) is type(option) for option in type_info.values)
-        case kinds.StrType():
-            if (
-                not isinstance(value, str)
-                or len(value) < (type_info.min_length or 0)
-                or (type_info.max_length is not None and len(value) > type_info.max_length)
-            ):
-                return False
-            return type_info.pattern is None or re.search(type_info.pattern, value) is not None
-        case kinds.Metadata():
-            return _matches_type(value, type_info.type)
-        case _:
-            return True  # msgspec.convert checks it
-
-
-def _is_within_bounds(value: float, type_info: kinds.IntType | kinds.FloatType) -> bool:
-    return (
-        (type_info.gt is None or value > type_info.gt)
-        and (type_info.ge is None or value >= type_info.ge)
-        and (type_info.lt is None or value < type_info.lt)
-        and (type_info.le is None or value <= type_info.le)
-        and (type_info.multiple_of is None or value % type_info.multiple_of == 0)
-    )
 
 
 def _describe_type_info(type_info: kinds.Type) -> str:
@@ -293,7 +229,7 @@ def _describe_type_info(type_info: kinds.Type) -> str:
         case kinds.TupleType():
             items = ", then ".join(dict.fromkeys(_describe_type_info(item) for item in type_info.item_types))
             return f"a list of {len(type_info.item_types)} ({items})"
-        case kinds.StructType() | kinds.DictType():
+        case kinds.StructType(array_like=False) | kinds.DictType():
             return "a mapping (key: value)"
         case kinds.UnionType():
             return " or ".join(dict.fromkeys(_describe_type_info(option) for option in type_info.types))
@@ -324,3 +260,14 @@ def format_value(value: Any) -> str:
         return {None: "nothing", True: "true", False: "false"}[value]
     text = repr(hide_passwords(value)) if isinstance(value, str) else str(value)
     return text if len(text) <= 60 else f"{text[:57]}…"
+
+
+def format_key_path(path: KeyPath) -> str:
+    """Format a path such as ('nodes', 'names', 2) as 'nodes.names[2]'. A typo can turn a password into a key."""
+    text = "".join(f"[{part}]" if isinstance(part, int) else f".{hide_passwords(str(part))}" for part in path)
+    return text.removeprefix(".")
+
+
+def escape_unprintable(text: str) -> str:
+    """Escape line breaks and control characters, so that a hostile file cannot control the terminal."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)

@@ -19,7 +19,6 @@ import yaml
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.system.credentials import write_text_atomically
-from fog_common.system.yaml_tabs import load_yaml
 
 CONFIG_DIR: Final = Path("etc/foglearn")
 UNIT_DIR: Final = Path("etc/systemd/system")
@@ -179,7 +178,7 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
             services can see.
     """
     try:
-        document = load_yaml(_read_text(config_path)) or {}
+        document = yaml.safe_load(_read_text(config_path)) or {}
     except yaml.YAMLError:  # its text quotes the line, which may hold a password
         raise ConfigError(
             f"{config_path}: a service needs plain YAML; indent with ordinary spaces, and put odd values in quotes"

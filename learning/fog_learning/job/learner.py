@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 from msgspec.structs import force_setattr
 
-from fog_common.config.validation import find_problems
+from fog_common.config.validation import Conversion
 from fog_common.wire.api import models
 from fog_common.wire.files.projects import ShippedProject
 from fog_common.wire.serving.deployment import StoredFile
@@ -89,7 +89,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
             raise ValueError("metrics: two names differ only in their signs, which all become _; rename one")
         force_setattr(self, "metrics", normalised_metrics)
         if isinstance(self.weights, str):
-            for _, problem in find_problems(self.weights, models.ModelReference, ()):
+            for _, problem in Conversion(self.weights, models.ModelReference, (), {}).problems:
                 raise ValueError(f"weights: {problem}")  # only the first problem is reported
         names = [reference.partition(":")[0] for reference in self.weight_references]
         if duplicate_name := next((name for name in names if names.count(name) > 1), ""):

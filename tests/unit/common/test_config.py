@@ -109,7 +109,7 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
         ("name: a\nfree: {x: 9223372036854775808}\n", "f.yaml:2: free.x: integer of more than 64 bits"),
         (
             "name: a\n\tinner: {}\n",
-            "f.yaml:2: not YAML: found character '\\t' that cannot start any token; indent with spaces, not tabs",
+            "f.yaml:2: not YAML: found character '\\t' that cannot start any token; use spaces, not tabs",
         ),
         ("name: [a\n", "f.yaml:2: not YAML: expected ',' or ']', but got '<stream end>'"),
         ("name: a\x00\n", "f.yaml:1: not text: character 0 is not allowed"),

@@ -49,5 +49,6 @@ def test_non_breaking_spaces_and_quoted_numbers_are_accepted_and_tabs_are_not():
         'node:\xa0pi\nbroker:\n\xa0\xa0port: "1884"\nlabels: {room: "12", place: "a\xa0b"}\n', AgentConfig
     )
     assert (agent.node, agent.broker.port, agent.labels) == ("pi", 1884, {"room": "12", "place": "a\xa0b"})
-    with pytest.raises(ConfigError, match=r"text:2: .*indent with spaces, not tabs"):
-        config.parse("broker:\n\tport: 1884\n", AgentConfig)
+    for line in ("\tport: 1884", "  port:\t1884", "  port: 1884\t# comment"):
+        with pytest.raises(ConfigError, match=r"text:2: .*use spaces, not tabs"):
+            config.parse(f"broker:\n{line}\n", AgentConfig)

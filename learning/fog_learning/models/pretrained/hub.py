@@ -16,7 +16,6 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.buffers import MAX_BLOB_BYTES
 from fog_common.errors import ConfigError, FogError
-from fog_common.system.yaml_tabs import TabLoader
 from fog_common.wire.api.models import MAX_PROVENANCE_LENGTH, Provenance
 
 WEIGHTS_FILE: Final = "model.safetensors"
@@ -178,20 +177,13 @@ def _http_status(error: Exception) -> int:
     return getattr(getattr(error, "response", None), "status_code", 0)
 
 
-class _CardLoader(TabLoader):
-    """Gives every scalar as text, whatever its tag."""
-
-    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
-        return yaml.constructor.BaseConstructor().construct_object(node, deep)
-
-
 def _card_metadata(file: Path | None) -> dict[str, Any]:
     """Read the YAML between the two lines `---` that begin a model card. A card without readable metadata gives {}."""
     if file is None:
         return {}
     try:
         front_matter = _FRONT_MATTER.match(file.read_text(encoding="utf-8-sig", errors="replace"))
-        metadata = yaml.load(front_matter[1], _CardLoader) if front_matter else None
+        metadata = yaml.load(front_matter[1], yaml.BaseLoader) if front_matter else None
     except (OSError, yaml.YAMLError, RecursionError):
         return {}
     return metadata if isinstance(metadata, dict) else {}
