@@ -35,8 +35,6 @@ from fog_common.bus.paho_client import (
     CONNECT_TIMEOUT_S,
     MAX_READ_BYTES,
     PahoClient,
-    PlainClient,
-    client_class,
     drain_before_close,
     limit_unsent,
     set_no_delay,
@@ -242,11 +240,10 @@ class MqttConnection:
         """Whether the broker closed the connection."""
         return self._client.closed_by_broker
 
-    def _create_client(self) -> PlainClient:
-        """Return a `PahoClient`, our faster subclass, or a `PlainClient` if paho lacks the internals that it needs."""
+    def _create_client(self) -> PahoClient:
         options = self._options
         config = self._config
-        client = client_class()(
+        client = PahoClient(
             CallbackAPIVersion.VERSION2,
             client_id=options.client_id,
             clean_session=None if self.version == V5 else True,
@@ -404,7 +401,6 @@ class MqttConnection:
         is_idle = (
             self.connected_at
             and self.keepalive.active_at < checked_at
-            and isinstance(client, PahoClient)
             and not (client.has_partial_packet or self._subscriptions.refused or self._close_deadline)
             and self._options.keepalive_s == self._checked_keepalive_s
             and self._subscriptions.is_settled
@@ -436,9 +432,6 @@ class MqttConnection:
             if send_ahead_bytes != self._send_ahead_bytes:
                 self._send_ahead_bytes = send_ahead_bytes
                 limit_unsent(sock, send_ahead_bytes // 2)
-        if not isinstance(client, PahoClient):
-            client.loop_misc()  # a PlainClient leaves the keepalive to paho
-            return
         if not self.connack_received:
             return
         self._checked_keepalive_s = options.keepalive_s
@@ -470,9 +463,7 @@ class MqttConnection:
         state = self._state
         client = self._client
         if (info := tcp_info(sock)) is not None:
-            receiving = (
-                isinstance(client, PahoClient) and client.has_partial_packet and state.down_throttle.bytes_per_s is None
-            )
+            receiving = client.has_partial_packet and state.down_throttle.bytes_per_s is None
             state.meter.sample(now, info, receiving)
         return info
 

@@ -1,7 +1,6 @@
 """Extends paho's MQTT client to report who ended a connection, send large payloads without copies, and tune its socket.
 
-`PahoClient` overrides private methods of paho. If the installed version lacks them, `client_class` falls back to
-`PlainClient`.
+`PahoClient` overrides private methods of paho, so pyproject.toml caps its version.
 """
 
 from __future__ import annotations
@@ -9,16 +8,14 @@ from __future__ import annotations
 import contextlib
 import io
 import logging
-import select
 import socket
 import ssl
 import time
 from collections.abc import Callable
-from functools import cache
 from typing import Any, Final
 
 import paho.mqtt.client as paho
-from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
+from paho.mqtt.enums import MQTTErrorCode
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
@@ -44,10 +41,10 @@ _SUCCESS: Final = ReasonCode(PacketTypes.PUBACK)
 _NO_PROPERTIES: Final = Properties(PacketTypes.PUBACK)  # type: ignore[no-untyped-call]
 
 
-class PlainClient(paho.Client):
-    """The fallback client, in which paho reads and writes every packet.
+class PahoClient(paho.Client):
+    """A client in which paho keeps the session but QoS 0 messages bypass it (see `fog_common.bus.packets`).
 
-    It copies payloads several times, and does not report the error that ended a connection.
+    Call `read` instead of `loop_read`, and `ping` instead of `loop_misc`.
     """
 
     closed_by_broker = False
@@ -56,62 +53,6 @@ class PlainClient(paho.Client):
     tcp_connected = False
     """Whether TCP has connected and the TLS handshake has begun."""
     read_bytes = 0
-    """The bytes read so far. It stays 0 if paho does the reading."""
-
-    @property
-    def has_partial_packet(self) -> bool:
-        """Whether a packet is still arriving, so that reading should go on without a pause.
-
-        This client cannot see paho's parser, so it reports whether any bytes wait in the socket.
-        """
-        if (sock := self.socket()) is None:
-            return False
-        poll = select.poll()
-        poll.register(sock, select.POLLIN)
-        return (isinstance(sock, ssl.SSLSocket) and sock.pending() > 0) or bool(poll.poll(0))
-
-    def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
-        """Read from the socket, and return whether more bytes may be waiting.
-
-        All messages go to paho's `on_message`.
-        """
-        if self.loop_read() == MQTTErrorCode.MQTT_ERR_CONN_LOST:
-            self.closed_by_broker = True
-        return self.has_partial_packet
-
-    def publish_qos0(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
-        """Queue a message with QoS 0, behind all packets that wait."""
-        self.publish(topic, payload, 0, retain)
-
-    def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
-        """Give the TLS handshake the full timeout, even if TCP had a short one.
-
-        The broker may be busy with the handshakes of all nodes at once.
-        """
-        self.tcp_connected = True
-        self._connect_timeout = CONNECT_TIMEOUT_S
-        return super()._ssl_wrap_socket(tcp_sock)
-
-    def set_read_low_water(self) -> bool:
-        """Make the socket poll as readable only once most of the current packet is there.
-
-        Return whether that is in effect.
-        """
-        return False
-
-    def adopt_keepalive(self, seconds: int) -> None:
-        """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14).
-
-        paho does this itself from 2.2 on. Version 2.1 has no public way to do it while connected.
-        """
-        self._keepalive = seconds
-
-
-class PahoClient(PlainClient):
-    """The fast client, in which paho keeps the session but QoS 0 messages bypass it (see `fog_common.bus.packets`).
-
-    Call `read` instead of `loop_read`, and `ping` instead of `loop_misc`.
-    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -126,10 +67,18 @@ class PahoClient(PlainClient):
 
     @property
     def has_partial_packet(self) -> bool:
+        """Whether a packet is still arriving, so that reading should go on without a pause."""
         return self._reader.missing_bytes > 0
 
     def ping(self) -> None:
         self._send_pingreq()
+
+    def adopt_keepalive(self, seconds: int) -> None:
+        """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14).
+
+        paho does this itself from 2.2 on. Version 2.1 has no public way to do it while connected.
+        """
+        self._keepalive = seconds
 
     def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
         """Read from the socket once and handle the complete packets. Return whether more bytes may be waiting."""
@@ -180,9 +129,10 @@ class PahoClient(PlainClient):
             self._unsent += publish_header(topic, len(payload), retain, self._v5), payload
 
     def set_read_low_water(self) -> bool:
-        """Avoid waking for each TCP segment, which costs more than reading it.
+        """Let the socket poll as readable only once most of the packet is there. Return whether that is in effect.
 
-        TLS may already have taken one record from the socket, so the threshold is lower by that much.
+        Waking for each TCP segment costs more than reading it. TLS may already have taken one record from the socket,
+        so the threshold is lower by that much.
         """
         low_water = max(1, min(self._reader.missing_bytes, MAX_READ_BYTES) - TLS_RECORD_BYTES)
         if low_water != self._low_water and isinstance(sock := self.socket(), socket.socket):
@@ -230,6 +180,15 @@ class PahoClient(PlainClient):
                 unsent[0] = memoryview(unsent[0])[sent:]
         return super().loop_write() if super().want_write() else MQTTErrorCode.MQTT_ERR_SUCCESS
 
+    def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
+        """Give the TLS handshake the full timeout, even if TCP had a short one.
+
+        The broker may be busy with the handshakes of all nodes at once.
+        """
+        self.tcp_connected = True
+        self._connect_timeout = CONNECT_TIMEOUT_S
+        return super()._ssl_wrap_socket(tcp_sock)
+
     def _sock_recv(self, bufsize: int) -> bytes:
         if data := self._paho_input.read(bufsize):
             return data
@@ -256,23 +215,6 @@ class PahoClient(PlainClient):
     def _fail_connection(self, error: OSError | WireError | None) -> MQTTErrorCode:
         self.last_error = error
         return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
-
-
-@cache
-def client_class() -> type[PlainClient]:
-    """Return `PahoClient`, or warn and return `PlainClient` if paho lacks a private name that the former needs."""
-    probe = paho.Client(CallbackAPIVersion.VERSION2)
-    private_methods = ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq")
-    private_names = (*private_methods, "_do_on_publish", "_out_messages", "_out_packet")
-    missing = [name for name in private_names if not hasattr(probe, name)]
-    if missing:
-        log.warning(
-            "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; "
-            "install the version in foglearn's constraints.txt",
-            missing[0],
-        )
-        return PlainClient
-    return PahoClient
 
 
 def _set_cork(sock: socket.socket, option: int, enabled: bool) -> None:
