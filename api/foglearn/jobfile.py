@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from fog_common import config
-from fog_common.config.reader import MAX_BYTES, MAX_DEPTH
+from fog_common.config.reader import MAX_BYTES
+from fog_common.config.validation import MAX_DEPTH
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import Nodes
 from fog_learning.validation.job_reader import job_from_document, stated_spec

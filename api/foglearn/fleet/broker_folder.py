@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from fog_common.system.yaml_tabs import load_yaml
+import yaml
 
 from fog_common import config
 from fog_common.config.editing import replace_keys, to_flow_yaml
@@ -512,7 +512,7 @@ def _config_entry(member: Member) -> str:
 
 
 def _read_yaml(path: Path) -> dict[str, Any]:
-    return load_yaml(path.read_text(encoding="utf-8")) or {}
+    return yaml.safe_load(path.read_text(encoding="utf-8")) or {}
 
 
 def _write_broker_file(path: Path, text: str) -> None:
