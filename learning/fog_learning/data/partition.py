@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 from fog_common.errors import ConfigError
 from fog_learning.data.box_targets import are_boxes, rarest_classes
 from fog_learning.data.random_streams import stream
-from fog_learning.job.sections import Partition
 
 if TYPE_CHECKING:
     import numpy as np
+
+    from fog_learning.job.sections import Partition
 
     Array = np.ndarray[Any, Any]
 

@@ -6,7 +6,8 @@ Arrow's own conversions import pandas if it is installed, which takes longer tha
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -18,17 +19,15 @@ from fog_learning.data.tables.reader.source import ArrowArray
 if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
-ARROW_NULL_VALUES: Final = sorted(
-    {spelling for marker in NUMERIC_MISSING_MARKERS for spelling in (marker, marker.upper(), marker.title())}
-)
-"""The missing-value markers in each common letter case, since Arrow compares them case-sensitively."""
+_SWAPPED_MARKS: Final = bytes.maketrans(b".,", b",.")
 
 
 def to_arrow_strings(texts: Sequence[str]) -> ArrowArray:
     """Return the texts as an Arrow string array."""
-    encoded = [text.encode(errors="replace") for text in texts]
-    offsets = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
-    return pa.StringArray.from_buffers(len(encoded), pa.py_buffer(offsets), pa.py_buffer(b"".join(encoded)))
+    joined = "".join(texts)
+    sizes = map(len, texts if joined.isascii() else (text.encode(errors="replace") for text in texts))
+    offsets = np.fromiter(chain([0], sizes), np.int32).cumsum(dtype=np.int32)
+    return pa.StringArray.from_buffers(len(texts), pa.py_buffer(offsets), pa.py_buffer(joined.encode(errors="replace")))
 
 
 def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
@@ -44,30 +43,38 @@ def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
     return np.where(present, values, missing).astype(dtype, copy=False)
 
 
-def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | None:
-    """Cast strings to `arrow_type`, with nulls for missing values. Return None if Arrow cannot parse one of them.
+# Arrow compares case-sensitively.
+_NULL_VALUES: Final = to_arrow_strings(
+    [spelling for marker in NUMERIC_MISSING_MARKERS for spelling in (marker, marker.upper(), marker.title())]
+)
+EMPTY_TEXT: Final = to_arrow_strings([""])[0]
 
-    `arrow_type` is a data type such as `pa.float64()`. Its annotation is only an alias of Any, as pyarrow is untyped.
-    """
+
+def cast_with_nulls(texts: ArrowArray, arrow_type: Any) -> ArrowArray | None:
+    """Cast strings to an Arrow type, with nulls for missing values. Return None if Arrow cannot parse one of them."""
+    if (values := _cast(texts, arrow_type)) is not None:
+        return values
     texts = compute.utf8_trim_whitespace(texts)
-    missing = compute.is_in(texts, value_set=to_arrow_strings(ARROW_NULL_VALUES))
+    missing = compute.is_in(texts, value_set=_NULL_VALUES)
+    return _cast(compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts), arrow_type)
+
+
+def _cast(texts: ArrowArray, arrow_type: Any) -> ArrowArray | None:
     try:
-        texts = compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts)
-        texts[:16].cast(arrow_type)  # Arrow words an error for every value that fails, which is slow
+        if len(texts) > 256:
+            texts[:64].cast(arrow_type)  # Arrow words an error for every value that fails, which is slow
         return texts.cast(arrow_type)
     except pa.ArrowInvalid:
         return None
 
 
 def parse_plain_numbers(array: ArrowArray, decimal: str) -> Array | None:
-    """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings.
-
-    `decimal` is the decimal mark, a point or a comma.
-    """
-    if array.type == pa.string():
-        if decimal == ",":
-            if compute.match_substring(array, ".").true_count:
-                return None
-            array = compute.replace_substring(array, ",", ".")
-        array = cast_with_nulls(array, pa.float64())
-    return None if array is None else arrow_to_numpy(array, "float64", np.nan)
+    """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings."""
+    if array.type != pa.string():
+        return arrow_to_numpy(array.cast(pa.float64(), safe=False), "float64", np.nan)
+    if decimal == "," and len(array):
+        _, offsets, characters = array.buffers()
+        swapped = pa.py_buffer(characters.to_pybytes().translate(_SWAPPED_MARKS))
+        array = pa.StringArray.from_buffers(len(array), offsets, swapped, offset=array.offset)
+    values = cast_with_nulls(array, pa.float64())
+    return None if values is None else arrow_to_numpy(values, "float64", np.nan)

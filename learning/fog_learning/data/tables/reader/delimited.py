@@ -1,9 +1,7 @@
-"""Read CSV and similar formats, detecting the separator and the decimal mark unless the job sets them.
+"""Reads CSV and similar formats, detecting the separator and the decimal mark unless the job sets them.
 
-A file is read in blocks of whole lines. Arrow parses blocks of regular rows, and any other block is parsed line by line
-in Python. A row spans several lines if a quoted field holds a line break. The layout is what the first rows reveal: the
-header, the width (the number of fields in a row), and the positions (indices) of the numeric columns. The second
-argument of an error is the message that a node with private data reports instead of the first.
+A file is read in blocks of whole lines. Arrow splits blocks of regular rows into texts, and any other block is split
+line by line in Python. A row spans several lines if a quoted field holds a line break.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ import csv
 import re
 from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from copy import copy
 from functools import cache, partial
 from itertools import chain, islice
@@ -24,12 +22,12 @@ import pyarrow as pa
 from pyarrow import compute
 from pyarrow import csv as arrow_csv
 
-from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import source
-from fog_learning.data.tables.reader.arrays import ARROW_NULL_VALUES, to_arrow_strings
+from fog_learning.data.tables.reader.arrays import EMPTY_TEXT, to_arrow_strings
 from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_typed_value
 from fog_learning.data.tables.reader.header_detection import (
+    COMMENT_MARKS,
     Row,
     find_layout,
     is_comment,
@@ -37,7 +35,7 @@ from fog_learning.data.tables.reader.header_detection import (
     non_empty_rows,
 )
 from fog_learning.data.tables.reader.source import Batch, ReadReport, Size, TableSource
-from fog_learning.data.tables.reader.text import measure_lines, read_text_blocks
+from fog_learning.data.tables.reader.text import measure_lines, read_first_lines, read_text_blocks
 from fog_learning.job.table_format import TableFormat
 
 SPACE: Final = " "
@@ -153,23 +151,14 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
 
 BLOCK_CHARS: int = source.MAX_LINE_CHARS
 """Characters that are parsed at once."""
-_HEAD_CHARS: Final = 1 << 16
-_MAX_HEAD_LINES: Final = 1_000_000
-"""How far the first rows are looked for among empty lines."""
 _MAX_NUMBER_BYTES: Final = 32
 """The most that a number usually takes in a line, with its quotes, padding and separator."""
-_MANY_COLUMNS: Final = 500
-_MARKER_BYTES: Final = 700
-"""What Arrow's table of missing-value markers takes for each marker. It builds one such table for each column."""
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
 """Matches a first line such as `sep=;`, with which Excel declares the separator."""
-_NAMED_SEPARATORS: Final = {"tab": "\t", "space": SPACE}
 
 
-def _markers_in(text: str, markers: Sequence[str]) -> list[str]:
-    """Return the markers that may occur in the text. Looking for single characters is much faster than for words."""
-    present_chars = {char for char in set("".join(markers)) if char in text}
-    return [marker for marker in markers if present_chars.issuperset(marker)]
+def configured_separator(format: TableFormat) -> str | None:
+    return {"tab": "\t", "space": SPACE}.get(format.separator or "", format.separator)
 
 
 class DelimitedSource(TableSource):
@@ -180,21 +169,18 @@ class DelimitedSource(TableSource):
         self.location = str(file)
         self._encoding = format.encoding
         self._multiline = format.multiline
-        skip_rows = format.skip_rows or 0
-        lines = self._read_head_lines(skip_rows)
+        lines = read_first_lines(file, format)
         notes = []
-        separator = _NAMED_SEPARATORS.get(format.separator or "", format.separator)
+        separator = configured_separator(format)
         sep_directive = _SEP_LINE.fullmatch(lines[0]) if lines else None
         if sep_directive:
             separator = separator or sep_directive[1]
             lines[0] = ""
         self._separator = separator or find_separator(lines, expected_names)
-        self._layout = layout = find_layout(
-            self.location, sample_rows(lines, skip_rows + 1, self._separator), format, expected_names
-        )
+        first_rows = sample_rows(lines, (format.skip_rows or 0) + 1, self._separator)
+        self._layout = layout = find_layout(self.location, first_rows, format, expected_names)
         self.names = layout.names
         self.has_header = bool(layout.header)
-        # True if the header cannot be a data row that was mistaken for one.
         self.names_certain = layout.names_certain
         if separator is None and self._separator != "," and len(self.names) > 1:
             notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
@@ -208,10 +194,7 @@ class DelimitedSource(TableSource):
         self.notes = (*notes, *layout.notes)
 
         self._decimal_configured = format.decimal is not None
-        if format.decimal or len(layout.decimal_marks) == 1:
-            self.decimal = format.decimal or next(iter(layout.decimal_marks))
-        else:
-            self.decimal = None
+        self.decimal = format.decimal or (min(layout.decimal_marks) if len(layout.decimal_marks) == 1 else None)
         # Where commas separate the fields, a point is a decimal point unless a number shows otherwise. Beside
         # semicolons it may group thousands.
         self.default_decimal = self.decimal or ("," if self._separator == ";" else ".")
@@ -234,31 +217,16 @@ class DelimitedSource(TableSource):
         with_decimal_point.default_decimal = "."
         return with_decimal_point
 
-    def _read_head_lines(self, skip_rows: int) -> list[str]:
-        lines: list[str] = []
-        with closing(read_text_blocks(self.file, self._encoding, _HEAD_CHARS, [])) as texts:
-            for first_line, text in texts:
-                block_lines = text.removesuffix("\n").split("\n")[max(0, skip_rows + 1 - first_line) :]
-                lines += [line.strip("\0\x1a") for line in block_lines]
-                if sum(map(bool, lines)) >= 8 or (len(lines) > _MAX_HEAD_LINES and any(lines)):
-                    break
-                source.check_limit(self.file, len(lines), _MAX_HEAD_LINES, "empty lines at its start", "remove them")
-        return lines
-
     def measure(self, positions: Sequence[int]) -> Iterator[Size]:
         width = len(self.names)
         keeps_all_text = len({*positions, *self.numeric_positions}) == width
         return measure_lines(self.file, max(2, width), width * _MAX_NUMBER_BYTES if keeps_all_text else None)
 
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
-        """Yield the columns at `positions`, in one batch per block. Those in `numeric_positions` may come as float64.
-
-        A row whose quote is still open is carried over to the next block. Notes for the user are added to `report`.
-        """
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
+        """Yield one batch per block. A row whose quote is still open is carried over to the next block."""
         first_data_line = self._layout.first_data_line
         open_line, open_text = 0, ""  # where a row with an open quote begins, and its text so far
+        is_below_header = False  # the last block ended in a repeated header, which rows of units may follow
         for block in read_text_blocks(self.file, self._encoding, BLOCK_CHARS, report.notes):
             line, text = block
             if line < first_data_line:
@@ -271,9 +239,10 @@ class DelimitedSource(TableSource):
                 open_text = ""
             if not text:
                 continue
-            batch = self._parse_with_arrow(line, text, positions, numeric_positions)
+            batch = None if is_below_header else self._parse_with_arrow(line, text, positions)
             if batch is None:
                 batch, open_line, open_text = self._parse_line_by_line(line, text, positions, report)
+                is_below_header = bool(self._layout.units_rows) and line + text.count("\n") - 1 not in batch.lines[-1:]
             if len(open_text) > source.MAX_LINE_CHARS:
                 break
             report.lacks_final_newline = not text.endswith(("\n", '"')) and len(batch.lines) > 0
@@ -284,40 +253,25 @@ class DelimitedSource(TableSource):
                 _OPEN_QUOTE_MESSAGE,
             )
 
-    def _parse_with_arrow(
-        self, line: int, text: str, positions: Sequence[int], numeric_positions: Collection[int]
-    ) -> Batch | None:
+    def _parse_with_arrow(self, line: int, text: str, positions: Sequence[int]) -> Batch | None:
         """Parse a block in which every line is empty or a plain data row. Return None for any other block."""
         layout, separator = self._layout, self._separator
         if separator == SPACE or not separator.isascii() or not positions:
             return None
         if "\0" in text or "\x1a" in text or text.startswith("\ufeff"):  # NUL, DOS end of file, byte order mark
             return None
-        if any(prefix[0] in text and (text.startswith(prefix) or "\n" + prefix in text) for prefix in ("#", "//")):
-            return None
-        # A block may repeat the header. Arrow itself rejects that if a name in a numeric column is not a number.
-        header_fails_to_parse = any(
-            position in numeric_positions
-            and not is_number(self.names[position])
-            and not is_missing(self.names[position])
-            for position in positions
-        )
-        if layout.header and not header_fails_to_parse and all(name in text for name in layout.header):
+        if any(mark[0] in text and (text.startswith(mark) or "\n" + mark in text) for mark in COMMENT_MARKS):
             return None
         if '"' in text:  # Arrow is trusted only if all quotes enclose whole fields within one line
             field = rf'(?:"(?:[^"\n]|"")*"|[^"\n\x{ord(separator):02x}]*)'
             only_plain_fields = rf"\A{field}(?:[\n\x{ord(separator):02x}]{field})*\z"
             if compute.match_substring_regex(to_arrow_strings([text]), only_plain_fields).false_count:
                 return None
-        types = {
-            str(position): pa.float64() if position in numeric_positions else pa.string() for position in positions
-        }
+        # One column tells a repeated header, a row of units and an empty row from the others.
+        named_positions = (position for position, name in enumerate(self.names) if name)
+        telltale = max(layout.numeric_positions, default=next(named_positions, 0))
+        types = {str(position): pa.string() for position in (*positions, telltale)}
         types |= {str(position): pa.null() for position in range(len(self.names), layout.width)}
-        null_values = ARROW_NULL_VALUES if layout.width == len(self.names) else [""]
-        if len(types) > _MANY_COLUMNS:
-            null_values = _markers_in(text, null_values)
-            markers_bytes = len(types) * len(null_values) * _MARKER_BYTES
-            check_fits_in_memory(self.file, markers_bytes, remedy="put the rows into an npz file")
         data = text.encode()
         try:
             table = arrow_csv.read_csv(
@@ -329,21 +283,16 @@ class DelimitedSource(TableSource):
                 ),
                 arrow_csv.ParseOptions(delimiter=separator),
                 arrow_csv.ConvertOptions(
-                    column_types=types,
-                    include_columns=list(types),
-                    null_values=null_values,
-                    decimal_point=self.default_decimal,
-                    check_utf8=False,
+                    column_types=types, include_columns=[*types], null_values=[""], check_utf8=False
                 ),
             )
         except pa.ArrowInvalid:
             return None
-        columns = [
-            column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
-            for column in table.columns[: len(positions)]
-        ]
-        # A row of nothing but separators must be skipped, which only the line-by-line parser does.
-        may_have_empty_row = all(column.null_count for column in columns if column.type != pa.string())
+        columns = {name: column.chunk(0) for name, column in zip(types, table.columns, strict=True)}
+        telltales = compute.utf8_trim(columns[str(telltale)], ' \t"\ufeff')
+        if compute.is_in(telltales, to_arrow_strings([*layout.heading_texts])).true_count:
+            return None
+        may_have_empty_row = compute.equal(telltales, EMPTY_TEXT).true_count
         empty_row_pattern = rf'(?m)^[ \t"\x{ord(separator):02x}]+$'
         if may_have_empty_row and compute.match_substring_regex(to_arrow_strings([text]), empty_row_pattern).true_count:
             return None
@@ -351,7 +300,7 @@ class DelimitedSource(TableSource):
         line_count = np.count_nonzero(np.frombuffer(data, np.uint8)[:-1] == ord("\n")) + 1
         if line_count != table.num_rows:  # there are empty lines
             line_numbers = array("q", [number for number, line_text in enumerate(text.split("\n"), line) if line_text])
-        return Batch(line_numbers, columns)
+        return Batch(line_numbers, [columns[str(position)] for position in positions])
 
     def _parse_line_by_line(
         self, line: int, text: str, positions: Sequence[int], report: ReadReport

@@ -1,9 +1,4 @@
-"""Open the files of one table of training data on a node: CSV, Parquet, JSON Lines or xlsx.
-
-Their column names are found at once, and their rows are read on demand, through one `TableSource` (the reader of a file
-format) for each file. A `DataError` takes two texts: the full one, and one without values or file names, which a node
-with private data reports instead.
-"""
+"""Opens the files of one table. Their column names are found at once, and their rows are read on demand."""
 
 from __future__ import annotations
 
@@ -12,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
+
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.data.recorded_tables import is_recording
-from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
-from fog_learning.data.tables.reader import source
+from fog_learning.data.errors import DataError
 from fog_learning.data.tables.reader.header_detection import Empty
 from fog_learning.data.tables.reader.logger_files import holds_json_lines, logger_suffix
-from fog_learning.data.tables.reader.parts import is_large, parts_of, sample_of
+from fog_learning.data.tables.reader.parts import find_day_first, is_large, parts_of, sample_of
 from fog_learning.data.tables.reader.source import ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
@@ -61,27 +56,35 @@ class TableFiles:
     _format: TableFormat = field(repr=False)
     _notes: tuple[str, ...] = field(repr=False)
     """Remarks for the user about files that were left out."""
+    _day_first: bool | None = field(default=None, repr=False)
+    """For a part, the order of day and month that the whole table shows."""
 
     def read(self, kinds: Mapping[int, ColumnKind | None], conventions: TableConventions | None = None) -> Table:
         """Read the columns that `kinds` lists by position, each as its kind. A kind of None is inferred.
 
-        The kinds are `number`, `boolean`, `time` and `word` (categorical text). Booleans can be read as numbers, and
-        numbers as times since 1970. Infinite numbers are returned as they are. `conventions` are those of a model's
-        training tables, which decide what neither the format nor the files settle.
+        Booleans can be read as numbers, and numbers as times since 1970. Infinite numbers are returned as they are.
+        `conventions` are those of a model's training tables, which decide what neither the format nor the files settle.
 
         Raises:
             DataError: A row is malformed, or a value is not of its column's kind. The message names the line.
         """
         from fog_learning.data.tables.reader.reading import read_table
 
-        return read_table(self._sources, kinds, self._format, self._notes, conventions or TableConventions())
+        conventions = conventions or TableConventions()
+        if self._day_first is not None:
+            conventions = structs.replace(conventions, day_first=self._day_first)
+        return read_table(self._sources, kinds, self._format, self._notes, conventions)
 
     def is_large(self) -> bool:
         return is_large(self._sources)
 
     def parts(self) -> Iterator[TableFiles]:
         """Yield the rows in consecutive parts, of which only one is in memory."""
-        return (replace(self, _sources=sources) for sources in parts_of(self._sources))
+        day_first = None
+        for number, sources in enumerate(parts_of(self._sources)):
+            if number == 0 and self._format.day_first is None:
+                day_first = find_day_first(sources, self._sources)
+            yield replace(self, _sources=sources, _day_first=day_first)
 
     def sample(self) -> tuple[TableFiles, int]:
         """Return a bounded number of runs of rows from all over the table, and the number of all its rows."""
@@ -91,9 +94,11 @@ class TableFiles:
     def first_texts(self, positions: Sequence[int]) -> list[list[str]]:
         """Return the first fields of the columns at these positions as they are written, to tell what they hold."""
         for reader, file_positions in self._sources:
-            for batch in reader.batches([file_positions[position] for position in positions], (), ReadReport()):
+            wanted = [file_positions[position] for position in positions]
+            for batch in reader.batches(wanted, ReadReport()):
                 if len(batch.lines):
-                    return [[text.strip() for text in texts[:_SAMPLE_ROWS].to_pylist()] for texts in batch.columns]
+                    columns = map(reader.as_text, wanted, (column[:_SAMPLE_ROWS] for column in batch.columns))
+                    return [[text.strip() for text in texts.to_pylist()] for texts in columns]
         return [[] for _ in positions]
 
 
@@ -111,13 +116,6 @@ def open_table(
         DataError: A file is not a table, or the files have different columns.
         AmbiguousDataError: The format is ambiguous. The message names the key of the job file that settles it.
     """
-    try:
-        size = sum(file.stat().st_size for file in files)
-    except OSError as error:
-        raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE_MESSAGE) from None
-    location = files[0] if len(files) == 1 else f"the table in {files[0].parent}"
-    if not is_recording(files):  # `read` still refuses it, but it can be read in parts
-        source.check_limit(location, size, source.MAX_TABLE_BYTES, "bytes")
     sources: list[TableSource] = []
     notes: list[str] = []
     for file in files:

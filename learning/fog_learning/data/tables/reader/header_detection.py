@@ -1,8 +1,7 @@
-"""Detect from the first rows of a CSV file or spreadsheet where its table begins, and what its columns are called.
+"""Detects from the first rows of a CSV file or spreadsheet where its table begins, and what its columns are called.
 
 Users' files may have titles, comments and rows of units around the header, or no header at all. The main clue is the
-*typed* values (numbers, booleans and times): a header has words where the rows below it have those. A `DataError` takes
-two texts: the full one, and one without values or file names, which a node with private data reports instead.
+*typed* values (numbers, booleans and times): a header has words where the rows below it have those.
 """
 
 from __future__ import annotations
@@ -11,7 +10,8 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from functools import cached_property
+from itertools import chain, takewhile
 from typing import Final, NamedTuple
 from unicodedata import normalize
 
@@ -21,6 +21,7 @@ from fog_learning.data.tables.reader.field_values import detect_decimal_marks, i
 from fog_learning.data.tables.reader.times import is_time
 from fog_learning.job.table_format import TableFormat
 
+COMMENT_MARKS: Final = ("#", "//", "```")
 _COMMON_LABEL_NAMES: Final = frozenset({"label", "class", "target", "y"})
 _ANNOTATION: Final = re.compile(r"#(group|datatype|default)( \S+)?$")
 """Matches the first field of an annotation row of InfluxDB, which may hold the first annotation after a space."""
@@ -44,7 +45,7 @@ class Empty(DataError):
     """A file holds neither names nor rows."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Layout:
     """What the first rows of a table reveal about its header and its columns."""
 
@@ -68,10 +69,17 @@ class Layout:
     """Remarks for the user about what was guessed or left out."""
     names_certain: bool
     """Whether the header cannot be a data row, regardless of the job's settings."""
-    header_fields: frozenset[str]
-    """The fields of `header`, for a quick test of each row."""
     units_rows: tuple[list[str], ...]
     """The rows between the header and the values, without empty fields. They recur where files were joined."""
+
+    @cached_property
+    def _header_fields(self) -> frozenset[str]:
+        return frozenset(self.header)
+
+    @property
+    def heading_texts(self) -> set[str]:
+        """What stands in the header and the rows of units."""
+        return {*self.header, *chain.from_iterable(self.units_rows)} - {""}
 
     def should_skip_row(self, location: str, row: Row, skipped_counts: Counter[str]) -> bool:
         """Whether a row is empty, a comment or a repeated header. Skipped rows are tallied in `skipped_counts`.
@@ -90,7 +98,7 @@ class Layout:
             skipped_counts["comment"] += 1
             return True
         # A cheap test on the first field comes before the comparison of the whole row.
-        if first_field.strip('"') in self.header_fields:
+        if first_field.strip('"') in self._header_fields:
             row_fields = (first_field.strip('"'), *(field.strip() for field in fields[1:count]))
             if (
                 not first_field
@@ -160,7 +168,7 @@ def _filled_fields(fields: list[str]) -> list[str]:
 
 def is_comment(first_field: str) -> bool:
     """Whether a row with this first field may be a comment."""
-    return first_field.startswith(("#", "//", "```")) and not is_missing(first_field)
+    return first_field.startswith(COMMENT_MARKS) and not is_missing(first_field)
 
 
 def most_common_width(rows: Sequence[Row]) -> int:
@@ -198,10 +206,7 @@ def find_layout(
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
     rows = [Row(line, fields + _omitted_attributes(rows[0].fields, fields)) for line, fields in rows]
     is_toa5, rows, units_rows = _split_toa5_header(_first_influx_table(rows), format)
-    # Refuse a table that is too wide. The last argument is the remedy that the error suggests.
-    source.check_limit(
-        location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
-    )
+    source.check_columns(location, max(len(row.fields) for row in rows))
     width = most_common_width(rows)
     known_names = {*expected_names, *_COMMON_LABEL_NAMES}
     for position, (line, fields) in enumerate(rows):
@@ -300,7 +305,6 @@ def find_layout(
         decimal_marks,
         tuple(notes),
         certain,
-        frozenset(header),
         tuple(_filled_fields(row.fields) for row in units_rows),
     )
 

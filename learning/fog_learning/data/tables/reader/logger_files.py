@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 from fog_learning.data.errors import DataError
 from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_typed_value
 from fog_learning.data.tables.reader.header_detection import find_layout, is_comment, non_empty_rows
-from fog_learning.data.tables.reader.text import read_text_blocks
+from fog_learning.data.tables.reader.text import read_first_lines
 from fog_learning.job.table_format import TableFormat
 
 _LOGGER_NAME: Final = re.compile(r".+(\.dat|\.log)(?:[.-]\d[\d_-]*)?(\.gz)?")
 """Also matches the names of rotated logs, such as `a.log.1` and `a.log-20260314.gz`."""
 _CONTROL_CHARACTER: Final = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 """Leaves out NUL and the end-of-file mark of DOS, which the reader skips."""
-_HEAD_CHARS: Final = 1 << 16
 
 
 def logger_suffix(file: Path) -> str:
@@ -29,16 +27,14 @@ def logger_suffix(file: Path) -> str:
 
 def holds_table(file: Path, format: TableFormat = TableFormat()) -> bool:
     """Whether a file begins as a table: rows of equal width that have a header or are mostly numbers, or JSON Lines."""
-    from fog_learning.data.tables.reader.delimited import SPACE, find_separator, sample_rows
+    from fog_learning.data.tables.reader.delimited import configured_separator, find_separator, sample_rows
 
     lines = _first_lines(file, format)
     if not lines or len(_CONTROL_CHARACTER.findall("".join(lines))) > 2 + len(lines) // 20:
         return False
     if _is_json_object(lines[0]):
         return True
-    configured_separator = {"tab": "\t", "space": SPACE}.get(format.separator or "", format.separator)
-    separator = configured_separator or find_separator(lines, ())
-    sample = sample_rows(lines, 1, separator)
+    sample = sample_rows(lines, 1, configured_separator(format) or find_separator(lines, ()))
     try:
         layout = find_layout(str(file), sample, format, ())
     except DataError:
@@ -65,17 +61,10 @@ def holds_json_lines(file: Path, format: TableFormat) -> bool:
 
 def _first_lines(file: Path, format: TableFormat) -> list[str]:
     """Return the first lines below `skip_rows` that are not empty, or none if the file is not readable text."""
-    skip_rows = format.skip_rows or 0
-    lines: list[str] = []
     try:
-        with closing(read_text_blocks(file, format.encoding, _HEAD_CHARS, [])) as blocks:
-            for _, text in blocks:
-                lines += [line.strip("\0\x1a") for line in text.removesuffix("\n").split("\n")]
-                if len(lines) >= skip_rows + 8:
-                    break
+        return [line for line in read_first_lines(file, format) if line.strip()]
     except DataError:
         return []
-    return [line for line in lines[skip_rows:] if line.strip()]
 
 
 def _is_json_object(line: str) -> bool:

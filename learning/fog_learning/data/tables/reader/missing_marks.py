@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import numpy as np
-import pyarrow as pa
 from pyarrow import compute
 
 from fog_common.wire.data.conventions import TableConventions
+from fog_learning.data.tables.reader.arrays import EMPTY_TEXT, to_arrow_strings
 from fog_learning.data.tables.reader.field_values import parse_number
 from fog_learning.data.tables.reader.source import ArrowArray
 from fog_learning.data.tables.reader.table import Column
@@ -16,10 +16,11 @@ from fog_learning.data.tables.reader.table import Column
 
 def without_marked_texts(texts: ArrowArray, marks: TableConventions) -> ArrowArray:
     """Empty the fields that hold a mark, in any letter case."""
-    if not marks.missing or not pa.types.is_string(texts.type):
+    if not marks.missing:
         return texts
     folded = compute.utf8_lower(compute.utf8_trim_whitespace(texts))
-    return compute.if_else(compute.is_in(folded, pa.array([mark.lower() for mark in marks.missing])), "", texts)
+    is_marked = compute.is_in(folded, to_arrow_strings([mark.lower() for mark in marks.missing]))
+    return compute.if_else(is_marked, EMPTY_TEXT, texts)
 
 
 def without_marked_numbers(column: Column, marks: TableConventions) -> Column:

@@ -14,16 +14,22 @@ PART_VALUES: Final = 400_000
 SAMPLE_VALUES: Final = 1_200_000
 SAMPLED_RUN_VALUES: Final = 30_000
 """A sample consists of runs of rows with so many values, in which the pattern of a time series still shows."""
+_ANY_DATE: Final = r"^\s*\d\d?[-/.]\d\d?[-/.]\d{4}"
+_TELLING_DATES: Final = {
+    True: r"^\s*(1[3-9]|[23]\d)[-/.]\d\d?[-/.]\d{4}",
+    False: r"^\s*\d\d?[-/.](1[3-9]|[23]\d)[-/.]\d{4}",
+}
 
 Sources = tuple[tuple[TableSource, Sequence[int]], ...]
 
 
 class HeldRows(TableSource):
-    """Some rows of a file, as texts in memory."""
+    """Some rows of a file, in memory."""
 
     def __init__(self, file: TableSource, batches: list[Batch], report: ReadReport) -> None:
         for name in TableSource.__annotations__:
             setattr(self, name, getattr(file, name))
+        self.as_text = file.as_text  # type: ignore[method-assign]
         self._file = file
         self._batches = batches
         self._report = report
@@ -34,12 +40,11 @@ class HeldRows(TableSource):
     def measure(self, positions: Sequence[int]) -> Iterator[Size]:
         return (Size(len(batch.lines)) for batch in self._batches)
 
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
         report.notes += self._report.notes
         report.skipped_counts += self._report.skipped_counts
         report.lacks_final_newline = self._report.lacks_final_newline
+        report.is_whole_file = self._report.is_whole_file
         return (Batch(batch.lines, [batch.columns[position] for position in positions]) for batch in self._batches)
 
 
@@ -48,13 +53,37 @@ def parts_of(sources: Sources) -> Iterator[Sources]:
     for file, positions in sources:
         report = ReadReport()
         held: list[Batch] = []
-        for batch in file.batches(range(len(file.names)), (), report):
+        for batch in file.batches(range(len(file.names)), report):
             if _values(held) >= PART_VALUES and 10 * _values([batch]) >= _values(held[-1:]):
-                yield ((HeldRows(file, held, ReadReport()), positions),)
+                yield ((HeldRows(file, held, ReadReport(is_whole_file=False)), positions),)
+                report.is_whole_file = False
                 held = []
             held.append(batch)
         if _values(held):
             yield ((HeldRows(file, held, report), positions),)
+
+
+def find_day_first(first_part: Sources, sources: Sources) -> bool | None:
+    """Return whether the day comes first, if any date of the table shows that. The dates of one part may not."""
+    from pyarrow import compute
+
+    def has_match(file: TableSource, position: int, texts: ArrowArray, pattern: str) -> bool:
+        return bool(compute.match_substring_regex(file.as_text(position, texts), pattern).true_count)
+
+    ((part, positions),) = first_part
+    head = next(part.batches(positions, ReadReport())).columns
+    dates = [
+        index
+        for index, texts in enumerate(head)
+        if "string" in str(texts.type) and has_match(part, positions[index], texts[:16], _ANY_DATE)
+    ]
+    for file, positions in sources if dates else ():
+        wanted = [positions[index] for index in dates]
+        for batch in file.batches(wanted, ReadReport()):
+            for day_first, pattern in _TELLING_DATES.items():
+                if any(has_match(file, *column, pattern) for column in zip(wanted, batch.columns, strict=True)):
+                    return day_first
+    return None
 
 
 def sample_of(sources: Sources) -> tuple[Sources, int]:
@@ -72,9 +101,10 @@ def sample_of(sources: Sources) -> tuple[Sources, int]:
     constants = dict.fromkeys(range(len(sources[0][1])), "")
     for file, positions in sources:
         run_rows = max(1, SAMPLED_RUN_VALUES // len(positions))
-        for batch in file.batches(range(len(positions)), (), ReadReport()):
+        for batch in file.batches(range(len(positions)), ReadReport()):
             rows += len(batch.lines)
-            changes = {*_first_changes([batch.columns[position] for position in positions], constants)}
+            texts = {index: file.as_text(positions[index], batch.columns[positions[index]]) for index in constants}
+            changes = {*_first_changes(texts, constants)}
             for start in range(0, len(batch.lines), run_rows):
                 singles = [row for row in changes if start <= row < start + run_rows]
                 edges = sorted({start, start + run_rows, *singles, *(row + 1 for row in singles)})
@@ -88,21 +118,21 @@ def sample_of(sources: Sources) -> tuple[Sources, int]:
                     stride *= 2
                     kept = [entry for entry in kept if entry[0] % stride == 0]
     held = (
-        (HeldRows(file, [run for _, origin, run in kept if origin is file], ReadReport()), positions)
+        (HeldRows(file, [run for _, origin, run in kept if origin is file], ReadReport(is_whole_file=False)), positions)
         for file, positions in sources
     )
     return tuple(held), rows
 
 
-def _first_changes(columns: list[ArrowArray], constants: dict[int, str]) -> Iterator[int]:
+def _first_changes(columns: dict[int, ArrowArray], constants: dict[int, str]) -> Iterator[int]:
     """Yield the rows in which columns leave their value in `constants`, and take these columns out of it."""
-    for position in list(constants):
-        for text in columns[position].unique()[:8]:
+    for position, column in columns.items():
+        for text in column.unique()[:8]:
             if is_missing(text.as_py()):
                 continue
             if constants[position] not in ("", text.as_py()):
                 del constants[position]
-                yield columns[position].index(text).as_py()
+                yield column.index(text).as_py()
                 break
             constants[position] = text.as_py()
 

@@ -1,8 +1,6 @@
-"""Read the requested columns from all files of a table of training data, and convert each to its kind.
+"""Reads the requested columns from all files of a table, and converts each to its kind.
 
-The kinds are `number`, `boolean`, `time` and `word` (categorical text). Files that look cut off, or that end in a row
-of totals, are refused. What was guessed or skipped is collected as notes for the user. An error has two texts: the full
-one, and a public one without values or file names, which a node with private data reports instead.
+Files that look cut off, or that end in a row of totals, are refused. What was guessed or skipped is collected as notes.
 """
 
 from __future__ import annotations
@@ -60,22 +58,19 @@ class _FileColumns:
         self.numbers = {
             position: bytearray() for position in numeric_candidates if positions[position] in source.numeric_positions
         }
-        # The reader may yield these columns as floats. It sees removals from this set at its next batch.
-        numeric_positions = {positions[position] for position in self.numbers}
         positions_to_reread = []
         file_positions = [positions[position] for position in selected_positions]
-        for batch in source.batches(file_positions, numeric_positions, self.report):
+        for batch in source.batches(file_positions, self.report):
             kept_texts = []
             for position, array in zip(selected_positions, batch.columns, strict=True):
                 if position in self.numbers:
                     if (values := parse_plain_numbers(array, source.default_decimal)) is not None:
                         self.numbers[position] += values.data
                         continue
-                    numeric_positions.remove(positions[position])
                     if self.numbers.pop(position):  # earlier batches were kept only as numbers
                         positions_to_reread.append(position)
-                self.texts.setdefault(position, []).append(array)
-                kept_texts.append(array)
+                kept_texts.append(source.as_text(positions[position], array))
+                self.texts.setdefault(position, []).append(kept_texts[-1])
             self.lines.append(batch.lines)
             budget.add(len(batch.lines), kept_texts)
         self.rows = sum(map(len, self.lines))
@@ -84,18 +79,17 @@ class _FileColumns:
 
     def _read_texts(self, selected_positions: list[int]) -> None:
         file_positions = [self.positions[position] for position in selected_positions]
-        batches = []
-        for batch in self.source.batches(file_positions, (), ReadReport()):
-            self._budget.add(0, batch.columns)
-            batches.append(batch)
-        if sum(len(batch.lines) for batch in batches) != self.rows:
+        self.texts |= {position: [] for position in selected_positions}
+        for batch in self.source.batches(file_positions, ReadReport()):
+            texts = list(map(self.source.as_text, file_positions, batch.columns))
+            self._budget.add(0, texts)
+            for position, array in zip(selected_positions, texts, strict=True):
+                self.texts[position].append(array)
+        if sum(map(len, self.texts[selected_positions[0]])) != self.rows:
             raise DataError(
                 f"{self.source.location} changed while it was read; try again",
                 "a file changed while it was read; try again",
             )
-        self.texts.update(
-            {position: [batch.columns[index] for batch in batches] for index, position in enumerate(selected_positions)}
-        )
 
     def text(self, position: int) -> list[ArrowArray]:
         """Return a column as text, reading the file again if the column was parsed as numbers."""
@@ -314,7 +308,7 @@ def _check_no_totals_row(
     """
     numeric_columns = [column.values for column in columns.values() if column.kind == "number"]
     for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
-        if file.rows < 8:
+        if file.rows < 8 or not file.report.is_whole_file:
             continue
         columns_with_total = 0
         for values in numeric_columns[:20]:

@@ -1,9 +1,4 @@
-"""The readers of training data in the table formats whose values have types: Parquet, JSON Lines and xlsx workbooks.
-
-Each is a `TableSource`: its constructor finds the column names, and `batches` yields the columns at the requested
-positions as Arrow arrays, mostly of text, which the caller parses as it does those of a CSV file. A `DataError` takes
-two texts: the full one, and one without values or file names, which a node with private data reports instead.
-"""
+"""The readers of the table formats whose values have types: Parquet, JSON Lines and xlsx workbooks."""
 
 from __future__ import annotations
 
@@ -14,17 +9,20 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from itertools import islice
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
 from pyarrow import compute
 
+from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import source
-from fog_learning.data.tables.reader.arrays import to_arrow_strings
+from fog_learning.data.tables.reader.arrays import EMPTY_TEXT, to_arrow_strings
 from fog_learning.data.tables.reader.field_values import detect_decimal_marks
 from fog_learning.data.tables.reader.header_detection import Empty, Row, find_layout
+from fog_learning.data.tables.reader.size import REMEDY
 from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport, Size, TableSource
 from fog_learning.data.tables.reader.text import measure_lines, read_text_blocks
 from fog_learning.data.tables.reader.workbook_size import check_workbook_size
@@ -35,7 +33,7 @@ _SAMPLE_ROWS: Final = 300
 """The number of a sheet's first rows from which its layout and decimal mark are detected."""
 _SHEET_BATCH_ROWS: Final = 10_000
 _PARQUET_BATCH_ROWS: Final = 1 << 16
-_PARQUET_BATCH_VALUES: Final = 1 << 22
+_PARQUET_BATCH_VALUES: Final = 1 << 20
 _MAX_KEY_PREFIX_CHARS: Final = 500
 """The limit on the joined keys of an inner object or list, which are repeated in the name of each of its values."""
 
@@ -50,9 +48,8 @@ class ParquetSource(TableSource):
         self.location = str(file)
         with self._open_file() as parquet:
             schema = parquet.schema_arrow
-            self._row_count = parquet.metadata.num_rows
-        source.check_limit(file, len(schema), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
-        source.check_limit(file, len(schema) * self._row_count, source.MAX_PARQUET_VALUES, "values")
+            self._metadata = parquet.metadata
+        source.check_columns(file, len(schema))
         self._stored_names = schema.names
         self._types = schema.types
         if len(set(self._stored_names)) < len(schema):
@@ -75,7 +72,7 @@ class ParquetSource(TableSource):
         from pyarrow import parquet
 
         try:
-            with parquet.ParquetFile(self.file, **options) as parquet_file:
+            with parquet.ParquetFile(self.file, pre_buffer=False, **options) as parquet_file:
                 yield parquet_file
         except MemoryError:  # Arrow's is an `ArrowException` too, but the file is not at fault
             raise
@@ -85,84 +82,53 @@ class ParquetSource(TableSource):
             ) from None
 
     def measure(self, positions: Sequence[int]) -> Iterator[Size]:
-        yield Size(rows=self._row_count)
-        for position in positions:
-            if pa.types.is_nested(self._types[position]):  # one row of it may have any size
-                raise self._unusable_type_error(position)
-        names = {self._stored_names[position] for position in positions}
-        repeated_bytes = 0
-        with self._open_file() as parquet:
-            metadata = parquet.metadata
-        for index in range(metadata.num_columns):
-            column = metadata.schema.column(index)
-            if column.path not in names or not column.physical_type.endswith("BYTE_ARRAY"):
-                continue
-            if column.physical_type == "FIXED_LEN_BYTE_ARRAY":
-                yield Size(text_bytes=column.length * self._row_count)
-                continue
-            chunks = [metadata.row_group(group).column(index) for group in range(metadata.num_row_groups)]
-            stored_bytes = sum(chunk.total_uncompressed_size for chunk in chunks)
-            yield Size(text_bytes=stored_bytes)
-            encodings = {encoding for chunk in chunks for encoding in chunk.encodings}
-            for text_bytes in self._text_sizes(column.path, metadata, encodings):
-                growth = max(0, text_bytes - stored_bytes)
-                stored_bytes = max(0, stored_bytes - text_bytes)  # the rest, which was counted already
-                repeated_bytes += growth
-                source.check_repeated_text(
-                    self.file,
-                    repeated_bytes,
-                    self._row_count * len(positions),
-                    "leave the column with long texts out with data.ignore",
+        rows = self._metadata.num_rows
+        yield Size(rows=rows)
+        source.check_limit(self.file, len(self.names) * rows, source.MAX_PARQUET_VALUES, "values")
+        for column, chunk in self._text_chunks(positions):
+            yield Size(text_bytes=column.length * chunk.num_values or chunk.total_uncompressed_size)
+
+    def _text_chunks(self, positions: Sequence[int]) -> Iterator[tuple[Any, Any]]:
+        """Yield the schema of each column of texts among these, with the metadata of each of its row groups."""
+        metadata, names = self._metadata, {self._stored_names[position] for position in positions}
+        for index, column in enumerate(metadata.schema):
+            if column.path in names and column.physical_type.endswith("BYTE_ARRAY"):
+                yield from (
+                    (column, metadata.row_group(group).column(index)) for group in range(metadata.num_row_groups)
                 )
-                yield Size(text_bytes=growth)
 
-    def _text_sizes(self, name: str, metadata: Any, encodings: Collection[str]) -> Iterator[int]:
-        """Yield the bytes of a text column batch by batch, if it is stored in a way that shortens repeated text."""
-        if any(encoding.startswith("DELTA") for encoding in encodings):  # Arrow cannot read these as a dictionary
-            as_dictionary, batch_rows = [], 256
-        elif any(encoding.endswith("DICTIONARY") for encoding in encodings):
-            as_dictionary, batch_rows = [name], 1 << 20
-        else:
-            return
-        with self._open_file(metadata=metadata, read_dictionary=as_dictionary) as parquet:
-            for batch in parquet.iter_batches(batch_rows, columns=[name], use_threads=False):
-                texts = batch.column(name)
-                if pa.types.is_dictionary(texts.type):
-                    lengths = compute.binary_length(texts.dictionary).take(texts.indices)
-                    yield compute.sum(lengths).as_py() or 0
-                else:
-                    yield texts.nbytes
-
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
-        if not positions:
-            yield Batch(range(1, self._row_count + 1), [])
-            return
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
+        """Yield the columns as they are stored. Repeated texts stay short until `as_text` has checked their size."""
+        encodings = {(column.path, name) for column, chunk in self._text_chunks(positions) for name in chunk.encodings}
+        deltas = {path for path, name in encodings if name.startswith("DELTA")}  # Arrow makes no dictionary of these
+        dictionaries = {path for path, name in encodings if name.endswith("DICTIONARY")} - deltas
+        # One row of a nested column may have any size, so it is not read.
+        names = [
+            self._stored_names[position] for position in positions if not pa.types.is_nested(self._types[position])
+        ]
+        batch_rows = 256 if deltas else min(_PARQUET_BATCH_ROWS, _PARQUET_BATCH_VALUES // max(1, len(names)))
         row = 1
-        with self._open_file() as parquet:
-            for batch in parquet.iter_batches(
-                min(_PARQUET_BATCH_ROWS, _PARQUET_BATCH_VALUES // len(positions)),
-                columns=[self._stored_names[position] for position in positions],
-                use_threads=False,
-            ):
-                columns = [batch.column(self._stored_names[position]) for position in positions]
-                converted_columns = [
-                    column.cast(pa.float64(), safe=False)
-                    if position in numeric_positions
-                    else self._cast_to_text(position, column)
-                    for position, column in zip(positions, columns, strict=True)
-                ]
-                yield Batch(range(row, row + batch.num_rows), converted_columns)
-                row += batch.num_rows
+        with self._open_file(metadata=self._metadata, read_dictionary=dictionaries, buffer_size=1 << 16) as parquet:
+            for batch in parquet.iter_batches(batch_rows, columns=names, use_threads=False):
+                columns, unread = dict(zip(names, batch.columns, strict=True)), pa.nulls(batch.num_rows)
+                lines = range(row, row := row + batch.num_rows)
+                yield Batch(lines, [columns.get(self._stored_names[position], unread) for position in positions])
 
-    def _cast_to_text(self, position: int, column: ArrowArray) -> ArrowArray:
-        """Return a column as text, with durations in seconds and "" for missing values.
-
-        Constants are made by `to_arrow_strings`, because Arrow's own conversion of Python values would import pandas.
-        """
-        if pa.types.is_timestamp(column.type):
-            column = column.cast(pa.timestamp(column.type.unit))  # in UTC
+    def as_text(self, position: int, column: ArrowArray) -> ArrowArray:
+        """Return a column as text, with times in UTC and durations in seconds."""
+        if pa.types.is_nested(self._types[position]):
+            raise self._unusable_type_error(position)
+        if pa.types.is_dictionary(column.type):
+            lengths = compute.binary_length(self.as_text(position, column.dictionary)).take(column.indices)
+            text_bytes = compute.sum(lengths).as_py() or 0
+            growth = text_bytes - column.nbytes
+            source.check_repeated_text(
+                self.file, growth, len(column), "leave the column with long texts out with data.ignore"
+            )
+            check_fits_in_memory(self.file, text_bytes, remedy=REMEDY)
+        elif pa.types.is_timestamp(column.type) and column.type.tz:
+            in_utc = column.cast(pa.timestamp(column.type.unit)).cast(pa.string())  # needs no database of zones
+            column = compute.binary_join_element_wise(in_utc, *to_arrow_strings(["Z", ""]))
         elif pa.types.is_duration(column.type):
             per_second = 1000 ** ("s", "ms", "us", "ns").index(column.type.unit)
             column = compute.divide(
@@ -170,7 +136,7 @@ class ParquetSource(TableSource):
                 to_arrow_strings([str(per_second)]).cast(pa.float64())[0],
             )
         try:
-            return compute.coalesce(column.cast(pa.string()), to_arrow_strings([""])[0])
+            return compute.coalesce(column.cast(pa.string()), EMPTY_TEXT)
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):
             raise self._unusable_type_error(position) from None
 
@@ -190,6 +156,7 @@ class JsonLinesSource(TableSource):
         self.location = str(file)
         self._encoding = format.encoding
         self.default_decimal = format.decimal or "."
+        self.names = ()
         names: dict[str, None] = {}
         # Notes on the text are discarded here, because `batches` reads it again and collects them.
         with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as texts:
@@ -201,7 +168,7 @@ class JsonLinesSource(TableSource):
                     break
         if not names:
             raise Empty(f"{file} is empty; each of its lines must be a JSON object", "a file is empty")
-        source.check_limit(file, len(names), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
+        source.check_columns(file, len(names))
         self.names = tuple(names)
         self.numeric_positions = range(len(names))
 
@@ -223,14 +190,17 @@ class JsonLinesSource(TableSource):
 
     def _parse_records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
         # Numbers stay text, written with the file's decimal mark, because the caller parses them.
-        decode = json.JSONDecoder(
-            parse_float=lambda raw_text: raw_text.replace(".", self.default_decimal), parse_int=str, parse_constant=str
-        ).decode
+        parse_float = str if self.default_decimal == "." else methodcaller("replace", ".", ",")
+        decode = json.JSONDecoder(parse_float=parse_float, parse_int=str, parse_constant=str).decode
+        names = set(self.names)
         for line, raw_text in enumerate(text.split("\n"), first):
             if raw_text := raw_text.strip(" \t\0\ufeff"):
                 try:
                     record = decode(raw_text)
                     is_object = isinstance(record, dict)
+                    if is_object and record.keys() <= names and {*map(type, record.values())} == {str}:  # it is flat
+                        yield line, record
+                        continue
                     fields = dict(islice(_flatten_record(record, ""), source.MAX_COLUMNS + 1)) if is_object else None
                 except _LongKey:
                     problem = f"the keys above a value have more than {_MAX_KEY_PREFIX_CHARS} characters; shorten them"
@@ -247,14 +217,10 @@ class JsonLinesSource(TableSource):
                         'such as {"speed": 12, "label": "idle"}',
                         "a line is not a JSON object; correct or remove it",
                     )
-                source.check_limit(
-                    self.file, len(fields), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
-                )
+                source.check_columns(self.file, len(fields))
                 yield line, fields
 
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
         """Yield one batch per block of text. Keys that are absent from the first block are skipped, with a note."""
         known_keys = set(self.names)
         for first, text in read_text_blocks(self.file, self._encoding, _BLOCK_CHARS, report.notes):
@@ -307,6 +273,7 @@ class WorkbookSource(TableSource):
         )
         self.decimal = format.decimal or (decimal_marks.pop() if len(decimal_marks) == 1 else None)
         self.default_decimal = self.decimal or "."
+        self.file = file
         self.location = f"{file}, sheet {sheet}"
         self._cells = cells
         rows = [row for row in self._read_rows((format.skip_rows or 0) + 1, _SAMPLE_ROWS) if any(row.fields)]
@@ -315,7 +282,7 @@ class WorkbookSource(TableSource):
         self.has_header = bool(layout.header)
         self.notes = layout.notes
         self.numeric_positions = layout.numeric_positions
-        self.names_certain = layout.names_certain  # whether the header cannot be a mistaken row of data
+        self.names_certain = layout.names_certain
         if skipped_sheets:
             self.notes = (
                 f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)",
@@ -338,9 +305,7 @@ class WorkbookSource(TableSource):
             return repr(cell).removesuffix(".0").replace(".", self.default_decimal)
         return str(cell)
 
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
         for first in range(self._layout.first_data_line, len(self._cells) + 1, _SHEET_BATCH_ROWS):
             rows = [
                 row

@@ -1,7 +1,7 @@
-"""Estimate the memory that a table takes until it is a data set, and refuse it before it takes too much.
+"""Estimates the memory that a table takes until it is a data set, and refuses it before it takes too much.
 
-The figures are measured peaks. Training fits into the same
-memory, because the columns are freed once they have become float32 rows, which it copies once.
+The figures are measured peaks. Training fits into the same memory, because the columns are freed once they have become
+float32 rows, which it copies once.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pyarrow import compute
 
 from fog_learning.data import arrays
 from fog_learning.data.tables.reader import source
+from fog_learning.data.tables.reader.parts import HeldRows
 from fog_learning.data.tables.reader.source import ArrowArray, TableSource
 
 VALUE_BYTES: Final = 12
@@ -35,12 +36,16 @@ class MemoryBudget:
         self._expected_rows = 0
         self._rows = 0
         self._text_bytes = 0
-        pa.default_memory_pool().release_unused()
-        self._free_bytes = arrays.reclaimed_memory_bytes()
+        self._free_bytes = arrays.memory_bytes()
 
     def check_before_reading(self, files: Sequence[tuple[TableSource, Sequence[int]]]) -> None:
         """Raise `DataError` if the columns at these positions are too large, as far as that shows without parsing."""
         text_bytes = unpacked_bytes = 0
+        if not isinstance(files[0][0], HeldRows):  # a part is small, however large its file is
+            stored_bytes = sum(file.file.stat().st_size for file, _ in files)
+            source.check_limit(self._location, stored_bytes, source.MAX_TABLE_BYTES, "bytes")
+            pa.default_memory_pool().release_unused()
+            self._free_bytes = arrays.reclaimed_memory_bytes()
         for file, positions in files:
             for size in file.measure(positions):
                 self._expected_rows += size.rows

@@ -1,4 +1,4 @@
-"""The common interface and size limits of the readers of training data in CSV, Parquet, JSON Lines and xlsx files."""
+"""The common interface and size limits of the readers of CSV, Parquet, JSON Lines and xlsx files."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 from fog_common.system.memory import has_resource_limit
@@ -15,7 +16,7 @@ if has_resource_limit():  # Arrow's own allocator reserves 1 GB at once. This mu
     os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
 
 MAX_TABLE_BYTES: Final = 2_000_000_000
-"""The limit on all files of a table together, both on disk and after unpacking gzip."""
+"""The limit on the unpacked text files of a table that is read whole."""
 MAX_ROWS: Final = 100_000_000
 MAX_COLUMNS: Final = 100_000
 MAX_LINE_CHARS: Final = 4_000_000
@@ -43,6 +44,10 @@ def check_limit(location: object, actual: int, limit: int, unit: str, remedy: st
         )
 
 
+def check_columns(location: object, count: int) -> None:
+    check_limit(location, count, MAX_COLUMNS, "columns", "put the rows into an npz file")
+
+
 def check_repeated_text(location: object, repeated_bytes: int, values: int, remedy: str) -> None:
     """Raise `DataError` if a Parquet file or workbook with this many values grows too much by repeating long texts."""
     if repeated_bytes > SHORT_TEXT_BYTES * values:
@@ -60,7 +65,7 @@ class Batch:
     lines: Sequence[int]
     """The line or row number at which each row begins."""
     columns: list[ArrowArray]
-    """Arrays of strings, or of float64 for columns that were requested as numbers."""
+    """Arrays of strings, or of the types that the file stores. `TableSource.as_text` makes strings of either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +87,13 @@ class ReadReport:
     notes: list[str] = field(default_factory=list)
     lacks_final_newline: bool = False
     """The last row has no line end."""
+    is_whole_file: bool = True
 
 
 class TableSource:
     """The base class for the reader of one file of a table. The constructor reads just enough to find the columns."""
 
+    file: Path
     location: str
     """The file, and for a workbook its sheet, as messages name it."""
     names: tuple[str, ...]
@@ -112,11 +119,10 @@ class TableSource:
         """Yield sizes that add up to that of the columns at these positions. The caller stops once it is too large."""
         raise NotImplementedError
 
-    def batches(
-        self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
-    ) -> Iterator[Batch]:
-        """Yield the columns at these positions, in batches of rows.
-
-        Columns in `numeric_positions` may come as float64. The caller may shrink that collection between batches.
-        """
+    def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
+        """Yield the columns at these positions, in batches of rows."""
         raise NotImplementedError
+
+    def as_text(self, position: int, array: ArrowArray) -> ArrowArray:
+        """Return an array of a batch as strings, with "" for missing values."""
+        return array

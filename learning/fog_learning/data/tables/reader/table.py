@@ -32,6 +32,8 @@ class Column:
     """The texts in a word column, such as `NA`, that were treated as missing values."""
     conventions: TableConventions = field(default=TableConventions())
     """How a column of times was read, where its texts allowed several ways."""
+    is_local: bool = False
+    """Whether a column of times names no zone, so that its seconds count as if the local clock showed UTC."""
 
     @property
     def missing(self) -> Array:

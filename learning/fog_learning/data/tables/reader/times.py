@@ -6,37 +6,24 @@ A time without a zone is taken as UTC.
 from __future__ import annotations
 
 import re
+from calendar import month_name
 from datetime import datetime, timezone
 from functools import lru_cache
 from typing import Final
 
-_MONTHS: Final = (
-    "january",
-    "february",
-    "march",
-    "april",
-    "may",
-    "june",
-    "july",
-    "august",
-    "september",
-    "october",
-    "november",
-    "december",
-)
-_ZONE_OFFSETS_H: Final = {
-    "z": 0,
-    "utc": 0,
-    "gmt": 0,
-    "wet": 0,
-    "west": 1,
-    "cet": 1,
-    "cest": 2,
-    "eet": 2,
-    "eest": 3,
-    "jst": 9,
+_ZONES_BY_OFFSET_H: Final = {
+    0: "z utc gmt wet",
+    1: "west cet",
+    2: "cest eet",
+    3: "eest",
+    9: "jst",
+    -4: "edt",
+    -5: "est",
+    -6: "mdt",
+    -7: "mst pdt",
+    -8: "pst",
 }
-_ZONE_OFFSETS_H.update({"est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7})
+_ZONE_OFFSETS_H: Final = {zone: hours for hours, zones in _ZONES_BY_OFFSET_H.items() for zone in zones.split()}
 _ZONE: Final = (
     rf"\s?(?P<zone>{'|'.join(_ZONE_OFFSETS_H)})?"
     r"\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
@@ -49,12 +36,18 @@ _CLOCK: Final = re.compile(
 )
 _COMPACT: Final = re.compile(r"^(\d{4})(\d\d)(\d\d)[t_ ](\d\d):?(\d\d)(?::?(\d\d))?")
 _WEEKDAY: Final = re.compile(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+")
-_YEAR_FIRST: Final = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)")
-_YEAR_LAST: Final = re.compile(r"(\d\d?)([-/.])(\d\d?)\2(\d{4}|\d\d)")
-_DAY_NAME: Final = re.compile(
-    r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?[-/ ]?(?P<month>[a-z]{3,9})\.?,?[-/ ]?(?P<year>\d{4}|\d\d)"
+_DATES: Final = tuple(
+    map(
+        re.compile,
+        [
+            r"(?P<year>\d{4})([-/.])(?P<month>\d\d?)\2(?P<day>\d\d?)",
+            # What is as short as 1.2.10 is a version.
+            r"(?!\d\.\d\d?\.\d\d$|\d\d\.\d\.\d\d$)(?P<day>\d\d?)([-/.])(?P<month>\d\d?)\2(?P<year>\d{4}|\d\d)",
+            r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?[-/ ]?(?P<month>[a-z]{3,9})\.?,?[-/ ]?(?P<year>\d{4}|\d\d)",
+            r"(?P<month>[a-z]{3,9})\.?[- ]+(?P<day>\d\d?)(?:st|nd|rd|th)?,?[- ](?P<year>\d{4})",
+        ],
+    )
 )
-_NAME_DAY: Final = re.compile(r"(?P<month>[a-z]{3,9})\.?[- ]+(?P<day>\d\d?)(?:st|nd|rd|th)?,?[- ](?P<year>\d{4})")
 
 
 def is_time(text: str) -> bool:
@@ -65,6 +58,16 @@ def is_time(text: str) -> bool:
 def is_clock(text: str) -> bool:
     """Whether a text is a time of day without a date."""
     return len(text) <= 60 and _CLOCK.match(text.lower()) is not None and is_time(text)
+
+
+def names_zone(text: str) -> bool:
+    """Whether a time has an offset from UTC or the name of a zone."""
+    clock = _CLOCK.search(_with_colons(text))
+    return clock is not None and bool(clock["zone"] or clock["sign"])
+
+
+def _with_colons(text: str) -> str:
+    return _COMPACT.sub(lambda match: "{}-{}-{} {}:{}:{}".format(*match.groups("00")), text.lower())
 
 
 def is_date(text: str) -> bool:
@@ -79,7 +82,7 @@ def parse_timestamp(text: str, day_first: bool) -> float | None:
     """Parse a stripped text, or return None if it is not a time. A time of day alone falls on 1 January 1970."""
     if not 4 <= len(text) <= 60:
         return None
-    text = _COMPACT.sub(lambda match: "{}-{}-{} {}:{}:{}".format(*match.groups("00")), text.lower())
+    text = _with_colons(text)
     clock = _CLOCK.search(text)
     if clock is None:
         return _parse_date(text, day_first)
@@ -117,29 +120,11 @@ def parse_timestamp_as(text: str, time_format: str) -> float | None:
 def _parse_date(date: str, day_first: bool) -> float | None:
     """Return the midnight at which a lower-case date begins, in seconds since 1970, or None if it is not a date."""
     date = _WEEKDAY.sub("", date)
-    if match := _YEAR_FIRST.fullmatch(date):
-        year, month, day = match[1], int(match[3]), int(match[4])
-    elif match := _YEAR_LAST.fullmatch(date):
-        first_field, separator, second_field, year = match.groups()
-        if separator == "." and len(year) == 2 and len(date) < 8:
-            return None  # a version, such as 1.2.10
-        day, month = int(first_field), int(second_field)
-        if not day_first:
-            month, day = day, month
-    elif match := _DAY_NAME.fullmatch(date) or _NAME_DAY.fullmatch(date):
-        year, day = match["year"], int(match["day"])
-        month = next(
-            (month_number for month_number, name in enumerate(_MONTHS, 1) if name.startswith(match["month"])), 0
-        )
-    else:
+    if not (match := next(filter(None, (pattern.fullmatch(date) for pattern in _DATES)), None)):
         return None
-    if len(year) == 4:
-        century = 0
-    elif int(year) >= 69:  # as in strptime
-        century = 1900
-    else:
-        century = 2000
-    try:
-        return datetime(century + int(year), month, day, tzinfo=timezone.utc).timestamp()
-    except ValueError:
-        return None
+    year, month, day = match.group("year", "month", "day")
+    if match.re is _DATES[1] and not day_first:
+        month, day = day, month
+    if month.isalpha():
+        month = str(next((number for number, name in enumerate(month_name) if name.lower().startswith(month)), 0))
+    return parse_timestamp_as(f"{year} {month} {day}", "%Y %m %d" if len(year) == 4 else "%y %m %d")

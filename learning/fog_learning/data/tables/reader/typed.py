@@ -1,11 +1,7 @@
-"""Infer the kind of a table's column from its texts, and parse them into values.
+"""Infers the kind of a table's column from its texts, and parses them into values.
 
-The kinds are `number`, `boolean`, `time` and `word` (categorical text). A column arrives as chunks, which are Arrow
-arrays of strings. Some functions also return a note that tells the user what was guessed. Notes quote no data values,
-since they leave the node that holds the data.
-
-`is_missing_word` recognises the texts that mean "no value" in any column, and `is_missing` those that do so in a column
-of numbers, booleans or times.
+A column arrives as chunks, which are Arrow arrays of strings. Some functions also return a note that tells the user
+what was guessed. Notes quote no values, since they leave the node.
 """
 
 from __future__ import annotations
@@ -34,7 +30,7 @@ from fog_learning.data.tables.reader.field_values import (
 )
 from fog_learning.data.tables.reader.source import ArrowArray
 from fog_learning.data.tables.reader.table import Column
-from fog_learning.data.tables.reader.times import is_time, parse_timestamp, parse_timestamp_as
+from fog_learning.data.tables.reader.times import is_time, names_zone, parse_timestamp, parse_timestamp_as
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
@@ -222,8 +218,10 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat, known_day_fir
 
     `known_day_first` is the order in a model's training tables. It decides where the dates themselves do not.
     """
+    texts_in_order = (text.as_py().strip() for chunk in chunks for text in chunk)
+    is_local = not names_zone(next((text for text in texts_in_order if not is_missing(text)), "0:00z"))
     if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
-        return Column("time", values), ""
+        return Column("time", values, is_local=is_local), ""
     texts = DistinctTexts.from_chunks(chunks)
     time_format = format.time_format
     reason = (
@@ -233,13 +231,16 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat, known_day_fir
     present = [text for text in texts.distinct if not is_missing(text)]
     if time_format and any(parse_timestamp_as(text, time_format) is not None for text in present[:_SAMPLE_ROWS]):
         values = texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason)
-        return Column("time", values, conventions=TableConventions(time_format=time_format)), ""
+        conventions = TableConventions(time_format=time_format)
+        return Column(
+            "time", values, conventions=conventions, is_local="%z" not in time_format.lower() and is_local
+        ), ""
     if 2 * sum(map(is_number, present[:_SAMPLE_ROWS])) > len(present[:_SAMPLE_ROWS]):
         decimal = format.decimal or ("," if "," in detect_decimal_marks(present[:_SAMPLE_ROWS]) else ".")
         numbers = texts.parse_all(lambda text: parse_number(text, decimal), reason)
         if parsed := parse_digit_times(numbers):
             values, digit_format = parsed
-            column = Column("time", values, conventions=TableConventions(time_format=digit_format))
+            column = Column("time", values, conventions=TableConventions(time_format=digit_format), is_local=True)
             return column, f"the digits are read as times ({digit_format})"
         values, note = to_epoch_seconds(numbers)
         return Column("time", values), note
@@ -247,7 +248,7 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat, known_day_fir
     if day_first is None:
         day_first, note = _infer_day_first(texts, present, known_day_first)
     values = texts.parse_all(lambda text: parse_timestamp(text, day_first is not False), reason)
-    return Column("time", values, conventions=TableConventions(day_first)), note
+    return Column("time", values, conventions=TableConventions(day_first), is_local=is_local), note
 
 
 def to_epoch_seconds(values: Array) -> tuple[Array, str]:

@@ -18,7 +18,7 @@ import pytest
 from pyarrow import parquet
 
 from fog_learning.data.base import AmbiguousDataError, DataError
-from fog_learning.data.tables.reader import Column, Table, delimited, open_table, source
+from fog_learning.data.tables.reader import Column, Table, delimited, open_table, parts, records, source
 from fog_learning.job.table_format import TableFormat
 
 HEADER = "heat,speed,label\n"
@@ -395,9 +395,10 @@ def test_a_file_beyond_a_size_limit_is_refused_before_reading(
     tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch
 ):
     with (sparse := tmp_path / "large.csv").open("wb") as stream:
+        stream.write((HEADER + ROWS * 1000).encode())
         stream.truncate(source.MAX_TABLE_BYTES + 1)
     with pytest.raises(DataError, match="more than 2,000,000,000 bytes"):
-        open_table([sparse])
+        read_files(sparse)
     with pytest.raises(DataError, match="more than 20,000,000 cells"):
         read(workbook(far={"A1": 1, "XFD1048576": 2}), "t.xlsx")
     for limit, content, unit in (
@@ -416,6 +417,70 @@ def test_a_missing_library_is_named_with_its_extra(read: Any, monkeypatch: pytes
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(DataError, match="needs the package pyarrow; install foglearn with the extra `tables`"):
         read(HEADER + ROWS)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_local"),
+    [
+        ("2026-03-14 12:30:05", True),
+        ("14.03.2026", True),
+        ("2026-03-14T12:30:05Z", False),
+        ("14.03.2026 12:30 CET", False),
+    ],
+)
+def test_a_time_without_a_zone_is_local(read: Any, text: str, is_local: bool):
+    assert read(column("", text))[1].columns[1].is_local == is_local
+
+
+def test_a_parquet_time_without_a_zone_is_local(tmp_path: Path):
+    times = {str(zone): pa.array([NOON], pa.timestamp("s", zone)) for zone in (None, "Europe/Berlin")}
+    parquet.write_table(pa.table(times), file := tmp_path / "t.parquet")
+    assert [column.is_local for column in read_files(file)[1].columns.values()] == [True, False]
+
+
+# -- parts ---------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delimited, "BLOCK_CHARS", 100)
+    monkeypatch.setattr(records, "_BLOCK_CHARS", 100)
+    monkeypatch.setattr(records, "_PARQUET_BATCH_ROWS", 10)
+    monkeypatch.setattr(parts, "PART_VALUES", 10)
+    monkeypatch.setattr(source, "MAX_TABLE_BYTES", 10)
+    monkeypatch.setattr(source, "MAX_PARQUET_VALUES", 10)
+
+
+def read_parts(file: Path, kind: Any = None) -> list[list[Any]]:
+    return [plain(part.read({0: kind}).columns[0]) for part in open_table([file]).parts()]
+
+
+@pytest.mark.parametrize(("name", "place"), [("t.csv", "line 52"), ("t.jsonl", "line 51"), ("t.parquet", "row 51")])
+def test_parts_have_no_limit_on_the_file_and_name_the_line(tmp_path: Path, small_parts: None, name: str, place: str):
+    def write(values: list[str]) -> Path:
+        if name.endswith(".parquet"):
+            parquet.write_table(pa.table({"a": values, "unused": [[1]] * len(values)}), tmp_path / name)
+        else:
+            header, row = ("a,b\n", "{},x\n") if name.endswith(".csv") else ("", '{{"a": "{}"}}\n')
+            (tmp_path / name).write_text(header + "".join(map(row.format, values)))
+        return tmp_path / name
+
+    values = [f"{row}.5" for row in range(60)]
+    found = read_parts(write(values))
+    assert len(found) > 2 and [value for part in found for value in part] == list(map(float, values))
+    values[50] = "x"
+    with pytest.raises(DataError, match=f"{place}, column a: 'x' is not a number"):
+        read_parts(write(values), "number")
+
+
+def test_the_end_of_a_part_is_not_taken_for_a_row_of_totals(tmp_path: Path, small_parts: None):
+    parquet.write_table(pa.table({"a": ([1] * 9 + [9]) * 3}), file := tmp_path / "t.parquet")
+    assert read_parts(file) == [[1] * 9 + [9]] * 3
+
+
+def test_all_parts_read_day_and_month_in_the_order_that_a_later_one_shows(tmp_path: Path, small_parts: None):
+    (file := tmp_path / "t.csv").write_text("time,a\n" + "01/02/1970,1\n" * 40 + "13/02/1970,1\n")
+    assert read_parts(file)[0][0] == 31 * 86400
 
 
 # -- one table in random dialects ----------------------------------------------------------
