@@ -1,4 +1,4 @@
-"""The frames (messages) between a node's daemon and a worker, the process that it starts for one job.
+"""The frames (messages) between a node's daemon and a worker.
 
 They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport`, `AlarmUpdate` and
 `ExampleAnswer`, and the daemon sends all others.

@@ -1,8 +1,7 @@
 """The daemon's connection to a spawner: a process that has already imported torch, and forks workers on request.
 
-The daemon is the main process of a node's agent, and starts one worker process for each job. It opens a separate
-connection for each worker, and sends a request with two file descriptors, for the worker's socket and its log. The
-spawner replies with the pid, and later with the exit code. Closing the connection kills the worker.
+The daemon opens a separate connection for each worker, and sends a request with two file descriptors, for the worker's
+socket and its log. The spawner replies with the pid, and later with the exit code. Closing the connection kills the worker.
 """
 
 from __future__ import annotations
@@ -15,6 +14,8 @@ import struct
 import time
 from collections.abc import Iterator
 from typing import Final
+
+from fog_common.system.framing import receive_exactly
 
 REPLY_FORMAT: Final = struct.Struct("<cq")
 """A reply is a kind and a number: b'P' with the pid, or b'X' with the exit status or negated signal number."""
@@ -67,13 +68,10 @@ class ForkedProcess:
         self._connection.shutdown(socket.SHUT_WR)
 
     def _read_reply(self) -> tuple[bytes, int]:
-        reply = b""
-        while len(reply) < REPLY_FORMAT.size:
-            part = self._connection.recv(REPLY_FORMAT.size - len(reply))
-            if not part:
-                raise ConnectionError("closed the connection")
-            reply += part
-        kind, value = REPLY_FORMAT.unpack(reply)
+        try:
+            kind, value = REPLY_FORMAT.unpack(receive_exactly(self._connection, REPLY_FORMAT.size))
+        except EOFError as error:
+            raise ConnectionError(error) from None
         return kind, value
 
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from functools import lru_cache, partial
-from io import BufferedIOBase
 from typing import Final
 
 from msgspec.structs import replace
@@ -46,14 +45,13 @@ _converting = threading.Lock()
 
 def main() -> None:
     connection = socket.socket(fileno=0)
-    requests = connection.makefile("rb")
     sending = threading.Lock()
 
     def send(message: Message) -> None:
         with sending:
             send_message(connection, message)
 
-    settings = receive_message(requests)
+    settings = receive_message(connection)
     assert isinstance(settings, Open)
     reader = FrameReader(
         settings.kind,
@@ -65,7 +63,7 @@ def main() -> None:
         settings.parts,
         settings.pin_folder,
     )
-    arguments = (requests, send, reader, settings.region)
+    arguments = (connection, send, reader, settings.region)
     threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
     with _ending_on_error(send):
         reader.run()
@@ -83,7 +81,7 @@ def _ending_on_error(send: Callable[[Message], None]) -> Iterator[None]:
 
 
 def _answer_requests(
-    requests: BufferedIOBase, send: Callable[[Message], None], reader: FrameReader, region: Region
+    connection: socket.socket, send: Callable[[Message], None], reader: FrameReader, region: Region
 ) -> None:
     view_for = lru_cache(MAX_VIEWS)(partial(FrameView, region))
 
@@ -97,7 +95,7 @@ def _answer_requests(
     threads = ThreadPoolExecutor(sys.maxsize)  # it starts one only if all are busy
     with _ending_on_error(send):
         while True:
-            threads.submit(answer, receive_message(requests))
+            threads.submit(answer, receive_message(connection))
 
 
 def _whole_picture(reader: FrameReader, max_side: int) -> bytes | None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import socket
-from io import BufferedIOBase
 from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
 
+from fog_common.system.framing import receive_frame, send_frame
 from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.data.images.pixels import Region
 
@@ -20,7 +20,6 @@ MAX_REPORT_GAP_S: Final = 2 * OPEN_TIMEOUT_S + 2
 MAX_WAITING_PARTS: Final = 32
 """In full HD, their frames take 100 MB."""
 PARTS_DROPPED: Final = "parts came faster than they were taken, so some got no answer"
-_LENGTH_BYTES: Final = 4
 
 
 class NoVideo(Exception):
@@ -130,15 +129,10 @@ _DECODER: Final = msgspec.msgpack.Decoder(Message)
 
 
 def send_message(connection: socket.socket, message: Message) -> None:
-    data = msgspec.msgpack.encode(message)
-    connection.sendall(len(data).to_bytes(_LENGTH_BYTES, "little") + data)
+    send_frame(connection, msgspec.msgpack.encode(message))
 
 
-def receive_message(stream: BufferedIOBase) -> Message:
+def receive_message(connection: socket.socket) -> Message:
     """Return the next message. Raises EOFError if the other side has gone."""
-    length = int.from_bytes(stream.read(_LENGTH_BYTES), "little")
-    data = stream.read(length)
-    if not data or len(data) < length:
-        raise EOFError
-    message: Message = _DECODER.decode(data)
+    message: Message = _DECODER.decode(receive_frame(connection))
     return message

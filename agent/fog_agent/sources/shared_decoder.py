@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -30,8 +29,8 @@ from fog_agent.sources.decoder_messages import (
     receive_message,
     send_message,
 )
-from fog_common.system.child_process import add_child_cpu_time, child_environment, cpu_seconds
-from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.child_process import add_child_cpu_time, cpu_seconds
+from fog_common.system.child_start import module_command, start_child
 from fog_common.wire.text import printable
 
 START_TIMEOUT_S: Final = 60.0
@@ -132,15 +131,9 @@ class SharedDecoder:
         """Run a decoder until it ends or hangs. Return the fault's name and its description."""
         ours, theirs = socket.socketpair()
         with ours:
-            with theirs:
-                process = subprocess.Popen(
-                    command_tied_to_parent(sys.executable, "-m", "fog_agent.sources.decoder"),
-                    stdin=theirs.fileno(),
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,  # FFmpeg's messages and tracebacks quote the address
-                    env=child_environment(OPENBLAS_NUM_THREADS="1"),
-                    start_new_session=True,  # Ctrl-C is for the parent
-                )
+            with theirs:  # its output is dropped, since FFmpeg's messages and tracebacks quote the address
+                command = module_command("fog_agent.sources.decoder")
+                process = start_child(command, {"OPENBLAS_NUM_THREADS": "1"}, stdin=theirs)
             has_hung = False
             try:
                 with self.changed:
@@ -169,29 +162,28 @@ class SharedDecoder:
         parts = self._settings.parts and replace(self._settings.parts, counted=self.totals.parts)
         send_message(connection, replace(self._settings, parts=parts))
         counted_cpu_s = 0.0
-        with connection.makefile("rb") as stream:
-            while not self._closed.is_set():
-                message = receive_message(stream)
-                if isinstance(message, Crashed):
-                    raise _DecoderError(printable(message.exception_type, 60))
-                if isinstance(message, Report):
-                    cpu_s = max(cpu_seconds(pid), counted_cpu_s)
-                    add_child_cpu_time(cpu_s - counted_cpu_s)
-                    counted_cpu_s = cpu_s
-                with self.changed:
-                    if self.connection is None:
-                        connection.settimeout(MAX_REPORT_GAP_S)
-                        self.connection = connection
+        while not self._closed.is_set():
+            message = receive_message(connection)
+            if isinstance(message, Crashed):
+                raise _DecoderError(printable(message.exception_type, 60))
+            if isinstance(message, Report):
+                cpu_s = max(cpu_seconds(pid), counted_cpu_s)
+                add_child_cpu_time(cpu_s - counted_cpu_s)
+                counted_cpu_s = cpu_s
+            with self.changed:
+                if self.connection is None:
+                    connection.settimeout(MAX_REPORT_GAP_S)
+                    self.connection = connection
+                    self.changed.notify_all()
+                if isinstance(message, Taken | WholePicture):
+                    self._replies_due_at.pop(message.ticket, None)
+                    if message.ticket in self._replies:
+                        self._replies[message.ticket] = message
                         self.changed.notify_all()
-                    if isinstance(message, Taken | WholePicture):
-                        self._replies_due_at.pop(message.ticket, None)
-                        if message.ticket in self._replies:
-                            self._replies[message.ticket] = message
-                            self.changed.notify_all()
-                    elif isinstance(message, Report):
-                        self._add(message)
-                    if any(time.monotonic() > due_at + MAX_REPORT_GAP_S for due_at in self._replies_due_at.values()):
-                        raise TimeoutError
+                elif isinstance(message, Report):
+                    self._add(message)
+                if any(time.monotonic() > due_at + MAX_REPORT_GAP_S for due_at in self._replies_due_at.values()):
+                    raise TimeoutError
 
     def _add(self, report: Report) -> None:
         totals = self.totals

@@ -1,4 +1,4 @@
-"""A fork server that starts workers (the processes that run jobs) from one process that has already imported torch.
+"""A fork server that starts workers from one process that has already imported torch.
 
 It starts 16 workers in 0.3 s instead of 17 s, and they need a fraction of the memory.
 

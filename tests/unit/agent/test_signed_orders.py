@@ -23,7 +23,7 @@ START = RecordingQuery("ada", RecordingOrder("first", "start", "day", "pump", du
 
 @pytest.fixture
 def identities(tmp_path, monkeypatch):
-    monkeypatch.setattr(signed_orders, "_is_genuine_in_child", signed_orders.is_genuine)
+    monkeypatch.setattr(signed_orders, "call_in_child", lambda function, *arguments: function(*arguments))
     return Identities(tmp_path / "keys", "main")
 
 

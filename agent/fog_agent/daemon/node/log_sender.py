@@ -5,20 +5,20 @@ A child process encrypts the text for its reader, because the agent's daemon doe
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.daemon.node.agent_log import running_agent_log
 from fog_agent.daemon.node.password_filter import PasswordFilter
 from fog_agent.daemon.node.worker_logs import LogFile
-from fog_agent.daemon.run_in_child import run_module
+from fog_agent.daemon.run_in_child import call_in_child
 from fog_agent.shared.config import AgentConfig
+from fog_common.disclosure import Problem
+from fog_common.identity.config import IdentityConfig
 from fog_common.wire.control.logs import MAX_LOG_CHUNK_BYTES, MAX_REFUSAL_CHARS, LogChunk, LogQuery, LogReader
 from fog_common.wire.text import printable
 
@@ -31,7 +31,7 @@ class LogSender:
         self._state_dir = state_dir
         self._on_chunk = on_chunk
         self._busy = threading.Lock()
-        self._last_sealed: tuple[bytes, LogChunk] | None = None
+        self._last_sealed: tuple[object, LogChunk] | None = None
         """The child's last input and output. A page that shows a quiet log asks for the same lines again and again."""
 
     def answer(self, query: LogQuery, running: bool) -> None:
@@ -68,44 +68,29 @@ class LogSender:
         return replace(chunk, text=text[-3 * MAX_LOG_CHUNK_BYTES :])
 
     def _seal(self, reader: LogReader, job: str, chunk: LogChunk) -> LogChunk:
-        identity = () if self._config.identity is None else msgspec.structs.astuple(self._config.identity)
-        empty_chunk = replace(chunk, request_id="", text=b"")
-        order = msgspec.msgpack.encode(_SealingOrder(identity, reader, job, empty_chunk, chunk.text))
+        order = (self._config.identity, reader, job, replace(chunk, request_id="", text=b""), chunk.text)
         if self._last_sealed is None or self._last_sealed[0] != order:
-            output, failure = run_module(__name__, stdin=order)
-            if failure:
-                return _refusal(chunk, failure.unsealed)
-            self._last_sealed = (order, msgspec.msgpack.decode(output, type=LogChunk))
+            sealed = call_in_child(_seal_in_child, *order)
+            if isinstance(sealed, Problem):
+                return _refusal(chunk, sealed.unsealed)
+            self._last_sealed = (order, sealed)
         return self._last_sealed[1]
-
-
-class _SealingOrder(Struct, frozen=True):
-    identity: tuple[str, ...]
-    """The paths of the CA, the node's certificate and its key, or () without them."""
-    reader: LogReader
-    job: str
-    chunk: LogChunk
-    text: bytes
 
 
 def _refusal(chunk: LogChunk, reason: str) -> LogChunk:
     return LogChunk(chunk.node, "", refusal=printable(f"it cannot be sealed: {reason}", MAX_REFUSAL_CHARS))
 
 
-def _seal_in_child(order: _SealingOrder) -> LogChunk:
+def _seal_in_child(
+    identity: IdentityConfig | None, reader: LogReader, job: str, chunk: LogChunk, text: bytes
+) -> LogChunk:
     from fog_common.errors import FogError
-    from fog_common.identity.config import IdentityConfig
     from fog_common.identity.keyring import Keyring
     from fog_common.identity.log_encryption import seal_log_text
 
     try:
-        keys = Keyring.read(IdentityConfig(*order.identity)) if order.identity else None
-        sealed_text = seal_log_text(keys, order.reader, order.job, replace(order.chunk, text=order.text))
+        keys = Keyring.read(identity) if identity else None
+        sealed_text = seal_log_text(keys, reader, job, replace(chunk, text=text))
     except FogError as error:
-        return _refusal(order.chunk, str(error))
-    return replace(order.chunk, sealed_text=sealed_text)
-
-
-if __name__ == "__main__":
-    _order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=_SealingOrder)
-    sys.stdout.buffer.write(msgspec.msgpack.encode(_seal_in_child(_order)))
+        return _refusal(chunk, str(error))
+    return replace(chunk, sealed_text=sealed_text)

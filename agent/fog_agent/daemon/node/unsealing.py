@@ -6,14 +6,14 @@ child process decrypts ("opens") them with the node's private key, because the d
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
 from msgspec import Struct
 
-from fog_agent.daemon.run_in_child import run_module
+from fog_agent.daemon.run_in_child import call_in_child
+from fog_common.disclosure import Problem
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 
@@ -30,30 +30,22 @@ def unseal_in_background(
     identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[UnsealingFinished], None]
 ) -> None:
     def unseal_and_report() -> None:
-        output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
-        # The child prints why some chunks could not be decrypted, and nothing if all were.
-        reason = f"its chunks cannot be opened: {failure}" if failure else output.decode(errors="replace")
-        on_event(UnsealingFinished(digest, reason or None))
+        reason = call_in_child(_unseal, identity, str(state_dir), digest)
+        if isinstance(reason, Problem):
+            reason = f"its chunks cannot be opened: {reason}"
+        on_event(UnsealingFinished(digest, reason))
 
     threading.Thread(target=unseal_and_report, name="sealed pieces", daemon=True).start()
 
 
-def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
-    """Decrypt the file's downloaded chunks, and return the reason of a failure or None. This runs in the child.
-
-    `identity` is the paths of the CA, the node's certificate and its key.
-    """
+def _unseal(identity: IdentityConfig, state_dir: str, digest: str) -> str | None:
+    """Decrypt the file's downloaded chunks, and return the reason of a failure or None."""
     from fog_common.files.folder import FolderFileStore
     from fog_common.files.sealed_chunks import ChunkOpener, open_spool
     from fog_common.identity.keyring import Keyring
 
     try:
         store = FolderFileStore.in_state_dir(Path(state_dir))
-        keyring = Keyring.read(IdentityConfig(*identity))
-        return open_spool(store, digest, ChunkOpener(keyring))
+        return open_spool(store, digest, ChunkOpener(Keyring.read(identity)))
     except ConfigError as error:
         return str(error)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(_unseal(*sys.argv[1:]) or "")

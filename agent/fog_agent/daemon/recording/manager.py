@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -23,8 +22,8 @@ from fog_agent.daemon.recording.signed_orders import UNSIGNED, OrderCheck
 from fog_agent.daemon.recording.store import RECORDING_FORMAT, Recording, RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
-from fog_common.system.child_process import add_child_cpu_time, child_environment, child_pids, cpu_seconds
-from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.child_process import add_child_cpu_time, child_pids, cpu_seconds
+from fog_common.system.child_start import module_command, start_child
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.recordings import (
@@ -66,8 +65,8 @@ class RecorderProcess(Protocol):
 
 def start_recorder(setup: RecorderSetup) -> RecorderProcess:
     """Start a recorder, which dies with the calling thread and logs to the daemon's standard error."""
-    command = command_tied_to_parent(sys.executable, "-m", "fog_agent.daemon.recording.recorder")
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, env=child_environment())
+    command = module_command("fog_agent.daemon.recording.recorder")
+    process = start_child(command, output=None, stdin=subprocess.PIPE, start_new_session=False)
     assert process.stdin is not None
     with suppress(BrokenPipeError), process.stdin:
         process.stdin.write(msgspec.msgpack.encode(setup))

@@ -8,12 +8,10 @@ the date on the node. A child process checks the signature, so that the daemon n
 from __future__ import annotations
 
 import secrets
-import sys
 from typing import Final
 
-import msgspec
-
-from fog_agent.daemon.run_in_child import run_module
+from fog_agent.daemon.run_in_child import call_in_child
+from fog_common.disclosure import Problem
 from fog_common.errors import FogError, Refused
 from fog_common.identity.config import IdentityConfig
 from fog_common.wire.data.recordings import RecordingQuery
@@ -48,16 +46,14 @@ class OrderCheck:
             if len(self._challenges) > MAX_CHALLENGES:
                 del self._challenges[next(iter(self._challenges))]
             return challenge
-        if not _is_genuine_in_child(self._node, self._identity, query):
+        is_signed = call_in_child(is_genuine, self._node, self._identity, query)
+        if isinstance(is_signed, Problem):
+            raise Refused(
+                f"the order's signature cannot be checked: {is_signed.public}; run `fog-agent check` on the node"
+            )
+        if not is_signed:
             raise Refused("the order is not signed by this fleet's coordinator; check who controls the broker")
         return None
-
-
-def _is_genuine_in_child(node: str, identity: IdentityConfig, query: RecordingQuery) -> bool:
-    output, failure = run_module(__name__, stdin=msgspec.msgpack.encode((node, identity, query)))
-    if failure:
-        raise Refused(f"the order's signature cannot be checked: {failure.public}; run `fog-agent check` on the node")
-    return output == b"genuine"
 
 
 def is_genuine(node: str, identity: IdentityConfig, query: RecordingQuery) -> bool:
@@ -69,8 +65,3 @@ def is_genuine(node: str, identity: IdentityConfig, query: RecordingQuery) -> bo
     except FogError:
         return False
     return signer.kind == "coordinator" and keys.is_valid_signature(query.bytes_to_sign(node), query.signature, signer)
-
-
-if __name__ == "__main__":
-    arguments = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, IdentityConfig, RecordingQuery])
-    sys.stdout.write("genuine" if is_genuine(*arguments) else "forged")

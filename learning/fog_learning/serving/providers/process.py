@@ -11,7 +11,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -24,8 +23,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_common.system import child_process, die_with_parent
+from fog_common.system import child_process
 from fog_common.system.child_process import resident_bytes
+from fog_common.system.child_start import module_command, start_child
 from fog_learning.serving.inference.session import Feed
 from fog_learning.serving.providers.comparison import Outputs
 from fog_learning.training.process import pipe
@@ -153,17 +153,11 @@ class ProviderProcess:
         This runs on its own thread. The kernel kills the process if this thread, its parent, dies.
         """
         fd = self._child_socket.fileno()
-        limits = self._limits
-        command = die_with_parent.command_tied_to_parent(
-            sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads)
-        )
-        null = subprocess.DEVNULL  # a library's messages may quote inputs
+        command = module_command(self._module, str(fd), self._provider, str(self._limits.threads))
         process = None
         try:
             with self._child_socket:
-                process = subprocess.Popen(
-                    command, stdin=null, stdout=null, stderr=null, env=child_process.child_environment(), pass_fds=(fd,)
-                )
+                process = start_child(command, pass_fds=(fd,))
         except OSError as error:
             self.exit_reason = f"its process cannot start: {error.strerror or error}"
         else:

@@ -1,8 +1,7 @@
-"""Tries before training whether the model of a Learner (a user's training code) can be exported to ONNX (ADR 78).
+"""Tries before training whether a Learner's model can be exported to ONNX, so that the user is warned early (ADR 78).
 
-The job's worker process on a node calls this during its checks before the job starts, so that the user is warned early.
 The export runs in separate processes (serving/export/dry_run.py), so that it cannot affect the Learner that trains and
-its libraries do not stay in memory. `public(...)` marks a warning that reveals no private data.
+its libraries do not stay in memory.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ import os
 import pickle
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Mapping
@@ -25,8 +23,7 @@ from msgspec import UNSET
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import FogError
-from fog_common.system.child_process import child_environment
-from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.child_start import module_command, start_child
 from fog_common.system.memory import machine_memory
 from fog_learning.job.sections import JobFile
 from fog_learning.training.process.parent import LearnerProcess
@@ -40,7 +37,7 @@ POLL_S: Final = 0.1
 SETUP_FILE: Final = "setup.pickle"
 WARNINGS_FILE: Final = "warnings.json"
 NOT_TRIED_PREFIX: Final = "the export was not tried, so it may fail after training: "
-COMMAND: Final = (sys.executable, "-m", "fog_learning.serving.export.dry_run")
+COMMAND: Final = module_command("fog_learning.serving.export.dry_run")
 
 
 def is_enabled() -> bool:
@@ -79,13 +76,11 @@ def export_warnings(
 
 def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
     """Run the export, and return the reason if it failed or was stopped. Return None if it finished."""
-    # The node's agent, which supervises workers, kills one that exceeds the job's memory limit together with its direct
+    # The daemon kills a worker that exceeds the job's memory limit together with its direct
     # children. The shell makes the export a grandchild, which does not count. If memory runs low, the loop below stops
     # only the export.
-    command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
-    env = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0")
-    devnull = subprocess.DEVNULL
-    child = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, env=env, start_new_session=True)
+    command = ("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
+    child = start_child(command, {"TMPDIR": folder, "PYTHONBREAKPOINT": "0"})
     deadline = time.monotonic() + TIME_LIMIT_S
     try:
         while time.monotonic() < deadline:
