@@ -1,9 +1,6 @@
 """The coordinator's handlers for the requests that start, stop and list retraining loops.
 
-A loop retrains one served model as labels arrive for the requests that its nodes have captured. The user describes it
-in a loop file. A cycle is one training job followed by a gate, which lets the new version take over only if it does
-well enough on held-out labels. The handlers act on `Core`, the coordinator's state. They do no I/O, and a repeated
-request has no further effect.
+They do no I/O, and a repeated request has no further effect.
 """
 
 from __future__ import annotations

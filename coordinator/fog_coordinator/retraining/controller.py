@@ -1,15 +1,13 @@
 """The retraining controller, which retrains a served model as labels arrive (ADR 70). It does no I/O.
 
-A loop watches one served model, whose nodes capture (store) requests so that they can be labelled later. The user
-describes it in a loop file. A cycle is one attempt to improve that model. The controller drives it with the same
-commands on `Core`, the coordinator's state, that an operator would use, in the name of the user who started the loop.
+The controller drives each cycle with the commands that an operator would use, in the name of the loop's user.
 
 Between cycles the loop waits until its triggers fire, for example when enough new labels have arrived (see
 `labels.py`). A cycle then passes through these phases:
 
 - "training": a job trains from the served version. The phase ends when that job has finished.
 - "exporting": the new version is converted to ONNX in the precision that is being served, by a job if necessary. The
-  phase ends when that export exists and no other rollout (switch of the served version) is in progress.
+  phase ends when that export exists and no other rollout is in progress.
 - "gating": a rollout compares the new version with the served one on held-out labels. The phase ends when the rollout
   has settled, by finishing or rolling back. Only this phase is exempt from the loop's `timeout_s`, because the
   gate may wait for labels. A version of little promise is rolled back when the triggers fire again.
@@ -21,14 +19,14 @@ Invariants:
 
 - A loop has at most one open cycle, and that cycle keeps the loop file with which it began.
 - Labels count as used only after a promoted or rejected cycle. Otherwise they can trigger the next one.
-- A cycle is written to the journal (the coordinator's database) before anything is started for it, and it finds its
+- A cycle is written to the journal before anything is started for it, and it finds its
   jobs and its rollout by their idempotency tokens. Any step can therefore be repeated after a crash without starting
   anything twice.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -36,11 +34,19 @@ from msgspec.structs import replace
 
 from fog_common.errors import FogError, JobFailed
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import StartRollout, SubmitJob
+from fog_common.wire.api.requests import StartRollout
 from fog_common.wire.api.retraining import Cycle, CyclePhase, LoopFile
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, RUNNING
 from fog_common.wire.serving.deployment import Precision
-from fog_coordinator.api import job_commands, job_status
+from fog_coordinator.api.automatic_jobs import (
+    awaits_first_reports,
+    begin_step,
+    check_may_submit,
+    find_job,
+    job_line,
+    live_job_named,
+    submit_once,
+)
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.api.rollouts import start_rollout
 from fog_coordinator.core import Core
@@ -50,7 +56,6 @@ from fog_coordinator.registry.registry import MissingExport, needs_torch
 from fog_coordinator.registry.set_aside import lost_knowledge
 from fog_coordinator.retraining.labels import FleetLabels, check_triggers
 from fog_coordinator.serving.rollout_candidate import check_label_gate
-from fog_coordinator.serving.rollout_controller import NODES_PER_S
 from fog_coordinator.serving.rollout_text import rollout_advice, rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.problem_texts import truncate_text
@@ -62,16 +67,11 @@ from fog_learning.job.export_job import export_job_spec
 from fog_learning.job.sections import Nodes
 from fog_learning.job.sums import is_from_sums
 
-STEP_INTERVAL_S: Final = 0.5
-
 
 def step_loops(core: Core, now: float) -> None:
-    """Advance every loop that is not stopped, every STEP_INTERVAL_S seconds, or less often in a large fleet."""
-    table = core.loops
-    if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
+    if not begin_step(core, now, core.loops):
         return
-    table.next_step_at = now + max(STEP_INTERVAL_S, len(core.node_table) / NODES_PER_S)
-    for loop in list(table.by_model.values()):
+    for loop in list(core.loops.by_model.values()):
         if not loop.stopped:
             step_loop(core, now, loop)
 
@@ -102,7 +102,7 @@ def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: st
     The labels of a failed or stopped cycle still count as new. Return `outcome`, the sentence that says how it ended.
     """
     for step in ("train", "export"):
-        if (job := _find_job(core, loop, step)) is not None and job.state not in ENDED_STATES:
+        if (job := find_job(core, loop.user, loop.token(step))) is not None and job.state not in ENDED_STATES:
             core.cancel(now, job)
     if serving_job := serving_job_of(core, loop.file.model):
         rollout = _find_rollout(serving_job, loop)
@@ -124,8 +124,7 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     serving_job = serving_job_of(core, loop.file.model)
     if serving_job is None or serving_job.serving is None or serving_job.state != RUNNING:
         return f"waits for a running job that serves {file.model}"
-    if reason := core.operators.refusal(loop.user, SubmitJob.command, "submit"):
-        return reason  # the loop's user may not submit jobs
+    check_may_submit(core, loop.user)
     check_label_gate(serving_job.serving)  # raises if the nodes cannot compare two versions on labelled requests
     labels = FleetLabels.from_reports(serving_job, core.node_table)
     # A label total that has gone down means that the node's store of captured requests was created anew.
@@ -142,10 +141,9 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
         return reason
     if serving_job.serving.rollout is not None and not serving_job.serving.rollout.settled:
         return f"waits for the rollout of {file.model}:{serving_job.serving.rollout.new_version}"
-    if same_name_job := next((entry.job for entry in core.job_table.live if entry.job.name == file.model), None):
+    if same_name_job := live_job_named(core, file.model):
         return f"waits for the end of job {same_name_job.id}, which has the model's name"
-    has_just_started = now < (core.started_at or 0.0) + core.rules.offline_after_s
-    if has_just_started and any(node.awaits_heartbeat for node in core.node_table):
+    if awaits_first_reports(core, now):
         return "waits for the first reports of the nodes"
     if not (nodes := _training_nodes(core, file, labels)):
         return "none of the nodes that job.nodes.select admits has labelled examples"
@@ -261,7 +259,7 @@ def _reason_to_make_way(core: Core, now: float, loop: Loop, serving_job: Job, ro
 def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
     """Submit the training job if it does not exist yet, and enter "exporting" once it has finished."""
     spec = file.cycle_job(f"{file.model}:{cycle.parent}", f"cycle {cycle.number} of its loop: {cycle.reason}")
-    job = _find_or_submit_job(core, now, loop, "train", spec)
+    job = submit_once(core, now, loop.user, loop.token("train"), spec)
     if cycle.job != job.id:
         _update_cycle(core, loop, job=job.id)
     if job.state == CANCELLED:
@@ -274,18 +272,21 @@ def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: Lo
 
 def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
     """Return what the export waits for, or None once it exists. Submit an export job if one is needed."""
-    export = core.models.export(version, precision)
+    job = find_job(core, loop.user, loop.token("export"))
+    # Once a node has taken over, asking for the export must not make the coordinator try it again.
+    export = core.models.export(version, precision, start=job is None)
     if not isinstance(export, MissingExport):
         return None
-    if export.pending:
+    if precision in core.models.pending_exports(version):
         return export.reason
     if precision == "float32" and not needs_torch(version):
         raise JobFailed(export.reason)
-    spec = export_job_spec(version, precision)
-    spec["nodes"]["select"] = (loop.cycle_file or loop.file).job["nodes"]["select"]
-    job = _find_or_submit_job(core, now, loop, "export", spec)
-    if job.state == FINISHED:  # and yet the export is still missing
-        raise JobFailed(export.reason)
+    if job is None:
+        spec = export_job_spec(version, precision)
+        spec["nodes"]["select"] = (loop.cycle_file or loop.file).job["nodes"]["select"]
+        job = submit_once(core, now, loop.user, loop.token("export"), spec)
+    if job.state == FINISHED:
+        raise JobFailed(f"job {job.id} gave no usable export: {version.failed.get(precision, export.reason)}")
     return _job_line(core, now, job)
 
 
@@ -293,20 +294,7 @@ def _job_line(core: Core, now: float, job: Job) -> str:
     """Return the job's status line. Raise JobFailed if the job has failed or was cancelled."""
     if job.state in (FAILED, CANCELLED):
         raise JobFailed(f"job {job.id}: {job.reason or job.state}")
-    return f"job {job.id}: {job_status.summary(core, now, job).line}"
-
-
-def _find_or_submit_job(core: Core, now: float, loop: Loop, step: str, spec: dict[str, Any]) -> Job:
-    if existing := _find_job(core, loop, step):
-        return existing
-    job_id = job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job
-    return core.job_table[job_id].job
-
-
-def _find_job(core: Core, loop: Loop, step: str) -> Job | None:
-    """Return the job that the current cycle has submitted for `step` ("train" or "export"), or None."""
-    token = f"{loop.user}/{loop.token(step)}"
-    return next((job for job in core.job_table.jobs if job.token == token), None)
+    return job_line(core, now, job)
 
 
 def _find_rollout(serving_job: Job, loop: Loop) -> Rollout | None:

@@ -1,9 +1,6 @@
 """Sums up the labels that the nodes of a serving job report, and decides whether to retrain. It does no I/O.
 
-The nodes (`job.roster`) capture inference requests, for which labels arrive later. A loop retrains the served model on
-them, with the settings in `loop.file`. Each attempt is a cycle, and ends with a gate: a comparison of the old and the
-new version on held-out labels. A label is scored (`judged`) if its request was sampled at random and answered by the
-served version.
+A label is scored (`judged`) if its request was sampled at random and answered by the served version.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from fog_common.wire.api.alarms import DEFAULT_LEARNING_S, WatchList, WatchStatu
 from fog_common.wire.api.requests import StartWatch
 from fog_common.wire.text import format_list
 from fog_coordinator.alarms.watch_table import SourceWatch
+from fog_coordinator.api.automatic_jobs import live_job_named
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.api.plans import MAX_SPEC_BYTES
 from fog_coordinator.core import Core
@@ -53,7 +54,7 @@ def start_watch(core: Core, now: float, user: str, request: StartWatch) -> Watch
         raise Refused(f"there are {MAX_WATCHES} watches; use the name of one that is stopped")
     elif core.models.versions(watch.model):
         raise Refused(f"there is a model {watch.model} already; choose another name with --name")
-    if job := next((entry.job for entry in core.job_table.live if entry.job.name == watch.model), None):
+    if job := live_job_named(core, watch.model):
         raise Refused(f"job {job.id} has the name {watch.model}; wait for its end, or choose another with --name")
     is_continuous = all(each.gives == "readings" or each.is_video for each in source_traits(core, watch))
     if is_continuous and watch.serving["method"].get("hold_s") is None:  # a camera that finds parts ignores it

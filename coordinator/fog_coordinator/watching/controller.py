@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from fog_common.errors import FogError, Refused
-from fog_common.wire.api.requests import SubmitJob
+from fog_common.errors import FogError
 from fog_common.wire.api.states import ENDED_STATES, FAILED, RUNNING
 from fog_coordinator.alarms.watch_table import SourceWatch
 from fog_coordinator.api import job_commands
+from fog_coordinator.api.automatic_jobs import begin_step, check_may_submit, submit_once
 from fog_coordinator.core import Core
-from fog_coordinator.serving.rollout_controller import NODES_PER_S
 from fog_coordinator.watching.first_model import FirstModel
 from fog_coordinator.watching.lost_version import recovered_job
 from fog_coordinator.watching.refits import Refits
 
-STEP_INTERVAL_S: Final = 0.5
-
 
 def step_watches(core: Core, now: float) -> None:
     table = core.alarms.watches
-    if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
+    if not begin_step(core, now, table):
         return
-    table.next_step_at = now + max(STEP_INTERVAL_S, len(core.node_table) / NODES_PER_S)
     for watch in list(table.by_model.values()):
         step_watch(core, now, watch)
     for job in [entry.job for entry in core.job_table.placed if entry.job.source_names]:
@@ -40,9 +34,8 @@ def step_watch(core: Core, now: float, watch: SourceWatch) -> None:
     first_model = FirstModel(core, now, watch)
     try:
         first_model.delete_recordings()
-        will_submit = watch.stopped_at is None and not watch.job
-        if will_submit and (reason := core.operators.refusal(watch.user, SubmitJob.command, "submit")):
-            raise Refused(reason)
+        if watch.stopped_at is None and not watch.job:
+            check_may_submit(core, watch.user)
         if watch.stopped_at is None and watch.phase != "serving":
             core.alarms.watches.progress(watch.model).line = first_model.step()
         if watch.stopped_at is None and watch.phase == "serving":
@@ -66,8 +59,8 @@ def stop(core: Core, now: float, watch: SourceWatch, failure: str = "") -> None:
 
 def _follow_serving(core: Core, now: float, watch: SourceWatch) -> None:
     if not watch.job:
-        request, job = SubmitJob(watch.serving, watch.token(f"serve {watch.starts}")), recovered_job(core, watch)
-        watch.job = job.id if job else job_commands.submit(core, now, watch.user, "", request).job
+        token = watch.token(f"serve {watch.starts}")
+        watch.job = (recovered_job(core, watch) or submit_once(core, now, watch.user, token, watch.serving)).id
         core.alarms.watches.save(watch)
     elif (entry := core.job_table.get(watch.job)) is None or entry.job.state in ENDED_STATES:
         reason = f": {entry.job.reason}" if entry and entry.job.reason else ""

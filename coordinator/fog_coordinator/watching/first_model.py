@@ -10,14 +10,14 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.recordings import RecordingReport
-from fog_common.wire.api.requests import ChangeRecording, SubmitJob
+from fog_common.wire.api.requests import ChangeRecording
 from fog_common.wire.api.states import ENDED_STATES, FINISHED
 from fog_common.wire.data.baselines import MAX_QUANTITIES
 from fog_common.wire.data.recordings import MAX_DURATION_S, RecordedDataset, SensorOutline
 from fog_common.wire.serving.sources import SOURCE_KINDS, SourceTraits
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.alarms.watch_table import SourceWatch
-from fog_coordinator.api import job_commands, job_status
+from fog_coordinator.api.automatic_jobs import job_line, submit_once
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.placement.node_selection import matching_nodes
@@ -157,11 +157,9 @@ class FirstModel:
         core, watch = self._core, self._watch
         data = {**watch.training.get("data", {}), **watch.chosen_data, "name": watch.recording}
         spec = {**watch.training, "data": data, "nodes": {"select": {"names": watch.trains_on}}}
-        job = core.job_table[
-            job_commands.submit(core, self._now, watch.user, "", SubmitJob(spec, watch.token("train"))).job
-        ].job
+        job = submit_once(core, self._now, watch.user, watch.token("train"), spec)
         if job.state not in ENDED_STATES:
-            return f"trains a first model, in job {job.id}: {job_status.summary(core, self._now, job).line}"
+            return f"trains a first model, in {job_line(core, self._now, job)}"
         if job.state != FINISHED:
             return self._retry(f"job {job.id} has {job.state}: {job.reason}")
         core.models.set_aside(watch.model, job.registered_as, None)  # an earlier watch may have had other nodes

@@ -11,10 +11,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_common.errors import FogError, Refused
+from fog_common.errors import FogError
 from fog_common.files.store import load_file
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.api.states import ENDED_STATES, FINISHED
 from fog_common.wire.serving.verdicts import Teaching, alarm_of
@@ -23,6 +22,7 @@ from fog_coordinator.alarms.machine_states import WATCHED_STATES
 from fog_coordinator.alarms.verdict_state import PassedOver
 from fog_coordinator.alarms.watch_table import MachinePeriod, RefitFailure, is_refit_job, refit_token
 from fog_coordinator.api import job_commands, job_status
+from fog_coordinator.api.automatic_jobs import awaits_first_reports, check_may_submit, submit_once
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import can_train
 from fog_coordinator.serving.rollout_candidate import validate_candidate
@@ -198,11 +198,7 @@ class Refits:
 
     def _is_starting(self) -> bool:
         """Nothing is known of the nodes yet."""
-        core = self._core
-        is_early = self._now < (core.started_at or 0.0) + core.rules.offline_after_s
-        return not core.alarms.states.is_connected or (
-            is_early and any(node.awaits_heartbeat for node in core.node_table)
-        )
+        return not self._core.alarms.states.is_connected or awaits_first_reports(self._core, self._now)
 
     def _open_periods(self) -> list[tuple[str, MachinePeriod]]:
         """Return those that are being recorded, each with its node."""
@@ -270,13 +266,12 @@ class Refits:
     def _submit(self, spec: dict[str, Any], earlier_jobs: Collection[Job]) -> None:
         core, watch = self._core, self._table.running(self._model)
         user = watch.user if watch else self._job.user
-        if reason := core.operators.refusal(user, SubmitJob.command, "submit"):
-            raise Refused(reason)
+        check_may_submit(core, user)
         for job in earlier_jobs:  # they would push the users' own out of the list
             if job.id not in core.ending_jobs:
                 job_commands.remove(core, self._now, job, job.digest)
         token = refit_token(self._model, self._now)
-        job_commands.submit(core, self._now, user, "", SubmitJob(spec, token))
+        submit_once(core, self._now, user, token, spec)
         core.audit.record_change(self._now, user, token, "model.refit", f"{self._model} {spec['retrain']['reason']}")
 
 

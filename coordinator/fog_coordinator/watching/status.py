@@ -12,8 +12,8 @@ from fog_common.wire.serving.alarms import CONSENT_LINE
 from fog_common.wire.text import format_list, group_nodes_by_text, last_argument, printable
 from fog_coordinator.alarms.machine_states import WATCHED_STATES
 from fog_coordinator.alarms.watch_table import MachinePeriod, SourceWatch
-from fog_coordinator.api import job_status
 from fog_coordinator.api.alarms import current_conditions
+from fog_coordinator.api.automatic_jobs import job_line
 from fog_coordinator.core import Core
 from fog_coordinator.serving.sources import source_refusals
 from fog_coordinator.state.nodes.node import Node
@@ -44,7 +44,7 @@ def watch_status(core: Core, now: float, watch: SourceWatch) -> WatchStatus:
     watched = [machine for machine, condition in conditions.items() if condition.state in WATCHED_STATES]
     known = table.periods.get(watch.model, {})
     if job.state != RUNNING or job.serving is None or not (watched or known):
-        return replace(status, state="starting", line=f"job {job.id}: {job_status.summary(core, now, job).line}")
+        return replace(status, state="starting", line=job_line(core, now, job))
     learning = [period for machine in conditions if (period := table.open_period(watch.model, machine))]
     line = f"watches {len(watched)} {'machine' if len(watched) == 1 else 'machines'}"
     if unwatched := len(conditions) - len(watched):

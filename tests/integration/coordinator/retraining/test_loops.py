@@ -7,12 +7,16 @@ import pytest
 from msgspec.structs import replace
 from scipy.stats import binomtest
 
-from fog_common.wire.api.requests import ReadModel
+from fog_common.wire.api.requests import CancelJob, ReadModel
 from fog_common.wire.serving.monitoring import DriftState, LabelCounts
 from fog_coordinator.api.prometheus import MetricsExporter
+from fog_coordinator.registry import registrar
+from fog_coordinator.registry.export_queue import RETRY_S, CheckOutcome
+from fog_coordinator.retraining import controller
 from fog_coordinator.state.serving.rollout_gates import sign_test
 from support.cli import run
 from support.loops import BETTER, LOOP, SAME, WORSE, LoopWorld
+from support.operated import spec
 from support.serving import SIGNATURE
 
 
@@ -195,6 +199,26 @@ def test_stopping_a_loop_ends_the_cycle_without_consuming_its_labels(world, phas
     assert world.request("rollout.status")["phase"] in (None, "rolled_back")
     world.start_loop()
     assert world.wait_for_cycle(2).phase == "promoted"
+
+
+def test_the_coordinator_tries_an_export_once_and_then_leaves_it_to_a_node(world, monkeypatch):
+    attempts = []
+    version_of = registrar._version_from_result
+    monkeypatch.setattr(registrar, "_version_from_result", lambda *given: replace(version_of(*given), exports={}))
+    monkeypatch.setattr(controller, "needs_torch", lambda _: True)
+    # The node's export takes longer than this test.
+    monkeypatch.setattr(controller, "export_job_spec", lambda *_: spec("export", rounds=10_000) | {"nodes": {}})
+    monkeypatch.setattr(
+        "fog_sim.coordinator.run_check",
+        lambda check, _: attempts.append(check) or CheckOutcome(check, "unknown", reason="it needs torch"),
+    )
+    world.report_labels(100)
+    world.start_loop()
+    world.wait_until(lambda: world.loop.line.startswith("job export: "))
+    world.wait(4 * RETRY_S)
+    assert (len(attempts), world.loop.state) == (1, "exporting")
+    world.coordinator.ask(CancelJob("export"))
+    assert world.wait_for_cycle().outcome.startswith("job export: cancelled")
 
 
 def test_a_failed_cycle_is_retried_with_growing_delays(world):
