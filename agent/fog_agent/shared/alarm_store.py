@@ -5,16 +5,15 @@ Workers write these. The daemon delivers the episodes and erases what has expire
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 
 from fog_agent.shared.alarm_policy import alarm_store_file
-from fog_agent.shared.databases import transaction
+from fog_agent.shared.databases import Store, load
 from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.evidence import HISTORY_S
 from fog_common.wire.serving.alarms import Episode
@@ -34,19 +33,14 @@ _SCHEMA: Final = (
     # The hour comes first, so that a write changes one page of the index, and not one for each machine.
     "CREATE INDEX history_by_hour ON history (hour, machine)",
 )
-_decode_episode = msgspec.msgpack.Decoder(Episode).decode
 
 
-class AlarmStore:
-    """Each call is one transaction, from any thread or process, and raises a FogError if it fails."""
-
+class AlarmStore(Store):
     def __init__(self, state_dir: Path) -> None:
-        self.file = alarm_store_file(state_dir)
+        super().__init__(alarm_store_file(state_dir), _SCHEMA, STORE_FORMAT, "its alarms and their evidence")
 
     def fact(self, name: str, kind: type[T]) -> T | None:
-        with self._open() as database:
-            row = database.execute("SELECT body FROM facts WHERE name = ?", (name,)).fetchone()
-            return None if row is None else msgspec.msgpack.decode(row[0], type=kind)
+        return self._load_one(kind, "SELECT body FROM facts WHERE name = ?", name)
 
     def set_facts(self, facts: Mapping[str, object]) -> None:
         with self._open() as database:
@@ -81,21 +75,17 @@ class AlarmStore:
         """Return each with the time at which it was saved."""
         with self._open() as database:
             rows = database.execute("SELECT at, body FROM episodes WHERE job = ? ORDER BY rowid", (job,))
-            return [(at, _decode_episode(body)) for at, body in rows]
+            return [(at, msgspec.msgpack.decode(body, type=Episode)) for at, body in rows]
 
     def unsent(self) -> list[Episode]:
-        with self._open() as database:
-            rows = database.execute("SELECT body FROM episodes WHERE sent < revision ORDER BY rowid")
-            return [_decode_episode(body) for (body,) in rows]
+        return self._load(Episode, "SELECT body FROM episodes WHERE sent < revision ORDER BY rowid")
 
     def mark_sent(self, revisions: Mapping[str, int]) -> None:
         with self._open() as database:
             database.executemany("UPDATE episodes SET sent = max(sent, ?2) WHERE key = ?1", revisions.items())
 
     def evidence(self, key: str, kind: type[T]) -> T | None:
-        with self._open() as database:
-            row = database.execute("SELECT body FROM evidence WHERE key = ?", (key,)).fetchone()
-            return None if row is None else msgspec.msgpack.decode(row[0], type=kind)
+        return self._load_one(kind, "SELECT body FROM evidence WHERE key = ?", key)
 
     def erase_evidence(self, keys: Iterable[str]) -> None:
         with self._open() as database:
@@ -106,8 +96,7 @@ class AlarmStore:
         with self._open() as database:
             query = "SELECT body FROM history WHERE hour = ? AND machine = ? ORDER BY rowid"
             hours = range(int(since // 3600), int(until // 3600) + 1)
-            rows = (row for hour in hours for row in database.execute(query, (hour, machine)))
-            return [msgspec.msgpack.decode(body, type=kind) for (body,) in rows]
+            return [each for hour in hours for each in load(database, kind, query, hour, machine)]
 
     def expire(self, at: float, evidence_days: float, faults: Iterable[str] = ()) -> None:
         """Erase what is too old, and then the oldest of what is too much.
@@ -131,9 +120,6 @@ class AlarmStore:
                 "DELETE FROM episodes WHERE key IN (SELECT key FROM episodes ORDER BY at DESC LIMIT -1 OFFSET ?)",
                 (MAX_STORED_EPISODES,),
             )
-
-    def _open(self) -> AbstractContextManager[sqlite3.Connection]:
-        return transaction(self.file, _SCHEMA, STORE_FORMAT, "its alarms and their evidence")
 
 
 def keys_to_erase(rows: Iterable[tuple[str, float, int]], ranks: Mapping[str, int], too_old: float) -> list[tuple[str]]:

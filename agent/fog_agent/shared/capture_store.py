@@ -1,13 +1,12 @@
 """Stores the captured requests of one served model, and their labels, in a SQLite file of bounded size.
 
-A node that serves a model may capture (keep) some of the examples that it is asked about, so that they can be labelled
-and trained on. Those that get no label expire. Each call opens the file for one transaction, so the serving worker, a
-trainer, the node's daemon and `fog-agent capture` need no other lock. The file has these tables:
+Examples that get no label expire. Each call opens the file for one transaction, so the serving worker, a trainer, the
+daemon and `fog-agent capture` need no other lock. The file has these tables:
 
 - `rows` holds one captured example per row. `key` is its own unique name. It came from the client `device`, as example
   number `row` of the request `id`, at the Unix time `at`. `use` says why it was kept: "random", "held_out" (random, and
-  drawn by its hash) or "unsure" (the model's confidence was low). `form` is a digest of the inputs in the signature (the
-  input and output description) of the model version that answered.
+  drawn by its hash) or "unsure" (the model's confidence was low). `form` is a digest of the inputs in the signature
+  of the model version that answered.
 - `facts` has a single row, with the newest signature and its `form`, the limits, and the number of labels ever stored.
 - `gone` holds tombstones of erased rows, so that a late label can be answered with "expired".
 - `holdout` says which rows train and which are held out, once copies and streams are allowed for (holdout_table.py).
@@ -35,6 +34,7 @@ from fog_agent.shared.databases import StoreError, transaction
 from fog_agent.shared.holdout_stretches import is_drawn
 from fog_agent.shared.state_files import empty_set_aside
 from fog_common.errors import FogError
+from fog_common.system.sqlite_size import used_bytes
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, MAX_COMPARED_ROWS, CaptureState
 from fog_learning.data.labels import label_for_model, normalise_label
@@ -133,7 +133,7 @@ class CaptureStore:
                 insert = f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({placeholders})"
                 seq = database.execute(insert, values).lastrowid or 0
                 holdout_table.enter(database, seq, digest, row.use, row.label is not None)
-                if _used_bytes(database) > policy.max_mb * 1_000_000:
+                if used_bytes(database) > policy.max_mb * 1_000_000:
                     _evict_oldest(database, policy.max_mb * 1_000_000)
 
     def release_ids(self, ids: Mapping[str, Sequence[str]]) -> None:
@@ -234,7 +234,7 @@ class CaptureStore:
         with self._open_placed() as database:
             (row_count,) = database.execute("SELECT count(*) FROM rows").fetchone()
             labelled_state = self._count_once(database, _labelled_state, version)
-            return replace(labelled_state, rows=row_count, size_bytes=_used_bytes(database) if row_count else 0)
+            return replace(labelled_state, rows=row_count, size_bytes=used_bytes(database) if row_count else 0)
 
     def expire(self) -> None:
         """Erase the unlabelled rows that are too old, as every call does."""
@@ -383,13 +383,6 @@ def _labelled_state(database: sqlite3.Connection, version: int) -> CaptureState:
     )
 
 
-def _used_bytes(database: sqlite3.Connection) -> int:
-    pages, free_pages, page_bytes = (
-        int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size")
-    )
-    return (pages - free_pages) * page_bytes
-
-
 def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
     """Delete the oldest rows, about 1 % at a time, until the store fits into `max_bytes`."""
     while True:
@@ -397,7 +390,7 @@ def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
             "DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)",
             (TOMBSTONES_PER_MB,),
         )
-        if _used_bytes(database) <= max_bytes:
+        if used_bytes(database) <= max_bytes:
             return
         row_count, labelled_count = database.execute(
             "SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL"

@@ -11,13 +11,17 @@ import os
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from fog_agent.shared.state_files import set_aside
 from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
+
+T = TypeVar("T")
 
 
 class StoreError(FogError):
@@ -26,6 +30,26 @@ class StoreError(FogError):
 
 class SetAside(StoreError):
     """A store was damaged. The next call finds an empty one, and the daemon tells the operator."""
+
+
+class Store:
+    """A file whose rows hold msgpack. Each call is one transaction, from any thread or process, and may raise a FogError."""
+
+    def __init__(self, file: Path, schema: Sequence[str], format: int, contents: str) -> None:
+        self.file = file
+        self._open = partial(transaction, file, schema, format, contents)
+
+    def _load(self, kind: type[T], query: str, *parameters: object) -> list[T]:
+        with self._open() as database:
+            return load(database, kind, query, *parameters)
+
+    def _load_one(self, kind: type[T], query: str, *parameters: object) -> T | None:
+        return next(iter(self._load(kind, query, *parameters)), None)
+
+
+def load(database: sqlite3.Connection, kind: type[T], query: str, *parameters: object) -> list[T]:
+    """Decode the one column that the query selects."""
+    return [msgspec.msgpack.decode(body, type=kind) for (body,) in database.execute(query, parameters)]
 
 
 @contextmanager
@@ -54,9 +78,8 @@ def transaction(
 @contextmanager
 def _begun(location: Path | str, schema: Sequence[str], format: int, timeout_s: float) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(location, timeout=timeout_s, isolation_level=None)) as database:
-        database.text_factory = (
-            bytes.decode
-        )  # the default's error looks like that of a locked file, and quotes the text
+        # The default's error looks like that of a locked file, and quotes the text.
+        database.text_factory = bytes.decode
         database.execute("PRAGMA secure_delete = ON")
         database.execute("BEGIN IMMEDIATE")
         if format_version := database.execute("PRAGMA user_version").fetchone()[0]:

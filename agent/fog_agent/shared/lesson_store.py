@@ -5,9 +5,7 @@ The serving worker writes it, a refit's worker reads it, and the daemon erases w
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,7 +16,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.alarm_policy import lesson_store_file
 from fog_agent.shared.alarm_store import keys_to_erase
-from fog_agent.shared.databases import transaction
+from fog_agent.shared.databases import Store, load
 from fog_agent.shared.disk_id import read_disk_id
 from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.baselines import MachinePlace
@@ -35,6 +33,7 @@ _SCHEMA: Final = (
     "CREATE TABLE parts (name TEXT, body BLOB)",
     "CREATE INDEX parts_by_name ON parts (name)",
 )
+_VERDICTS: Final = "SELECT body FROM entries WHERE is_verdict ORDER BY at"
 _encode = msgspec.msgpack.encode
 
 
@@ -74,15 +73,9 @@ class PeriodState(Struct, frozen=True):
     """Another node has the machine, so no refit learns from these rows."""
 
 
-_decode_entry = msgspec.msgpack.Decoder(Entry).decode
-_decode_period = msgspec.msgpack.Decoder(PeriodState).decode
-
-
-class LessonStore:
-    """Any thread or process may call it. It raises a FogError if the disk fails."""
-
+class LessonStore(Store):
     def __init__(self, state_dir: Path) -> None:
-        self.file = lesson_store_file(state_dir)
+        super().__init__(lesson_store_file(state_dir), _SCHEMA, STORE_FORMAT, "its verdicts and their samples")
         self._state_dir = state_dir
 
     def machines(self, model: str) -> list[MachineData]:
@@ -90,13 +83,8 @@ class LessonStore:
         if not self.file.exists():
             return []
         periods = {state.machine.name: state for state in self.periods() if state.machine.model == model}
-        with self._open() as database:
-            entries = [
-                _decode_entry(body)
-                for (body,) in database.execute("SELECT body FROM entries WHERE model = ? ORDER BY at", (model,))
-            ]
         by_machine: dict[str, list[Entry]] = {name: [] for name in periods}
-        for entry in entries:
+        for entry in self._load(Entry, "SELECT body FROM entries WHERE model = ? ORDER BY at", model):
             by_machine.setdefault(entry.machine.name, []).append(entry)
         disk_id = read_disk_id(self._state_dir)
         machines = (self._machine(own, periods.get(name), disk_id) for name, own in by_machine.items())
@@ -134,18 +122,13 @@ class LessonStore:
         return MachineData(machine.place, machine.series, lessons, recording)
 
     def entry(self, key: str) -> Entry | None:
-        with self._open() as database:
-            row = database.execute("SELECT body FROM entries WHERE key = ?", (key,)).fetchone()
-            return None if row is None else _decode_entry(row[0])
+        return self._load_one(Entry, "SELECT body FROM entries WHERE key = ?", key)
 
     def sample(self, key: str) -> AlarmSample | None:
-        with self._open() as database:
-            row = database.execute("SELECT body FROM samples WHERE key = ?", (key,)).fetchone()
-            return None if row is None else msgspec.msgpack.decode(row[0], type=AlarmSample)
+        return self._load_one(AlarmSample, "SELECT body FROM samples WHERE key = ?", key)
 
     def verdicts(self) -> list[Entry]:
-        with self._open() as database:
-            return _verdicts(database)
+        return self._load(Entry, _VERDICTS)
 
     def save(self, entries: Iterable[tuple[Entry, AlarmSample | None]]) -> None:
         """An entry without a sample keeps the one that it has."""
@@ -168,8 +151,7 @@ class LessonStore:
         return {key for given in verdicts if given and given.verdict == "fault" for key in given.episodes}
 
     def periods(self) -> list[PeriodState]:
-        with self._open() as database:
-            return [_decode_period(body) for (body,) in database.execute("SELECT body FROM periods")]
+        return self._load(PeriodState, "SELECT body FROM periods")
 
     def parts(self, machine: StoredMachine) -> list[bytes]:
         with self._open() as database:
@@ -202,7 +184,7 @@ class LessonStore:
             return
         too_old = at - evidence_days * 86_400
         with self._open() as database:
-            verdicts = _verdicts(database)
+            verdicts = load(database, Entry, _VERDICTS)
             ranks = {
                 each.key: 2 if each.given.verdict == "fault" else 1
                 for each in verdicts
@@ -222,11 +204,3 @@ class LessonStore:
             erased = keys_to_erase(samples, ranks if evidence_days else {}, too_old)
             database.executemany("DELETE FROM samples WHERE key = ?", erased)
             database.execute("DELETE FROM entries WHERE NOT is_verdict AND key NOT IN (SELECT key FROM samples)")
-
-    def _open(self) -> AbstractContextManager[sqlite3.Connection]:
-        return transaction(self.file, _SCHEMA, STORE_FORMAT, "its verdicts and their samples")
-
-
-def _verdicts(database: sqlite3.Connection) -> list[Entry]:
-    rows = database.execute("SELECT body FROM entries WHERE is_verdict ORDER BY at")
-    return [_decode_entry(body) for (body,) in rows]

@@ -10,6 +10,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from fog_common.system.sqlite_size import used_bytes
+
 log = logging.getLogger(__name__)
 MAX_CACHE_BYTES: Final = 1_000_000_000
 """This holds the patches of about 5,000 photos, a detector's features of about 3,200, or the pooled features of several
@@ -52,7 +54,7 @@ class FeatureCache:
             # Inserting first keeps the table from becoming empty, after which SQLite would number its rows afresh.
             database.executemany("INSERT OR REPLACE INTO features VALUES (?, ?)", values.items())
             evict = "DELETE FROM features WHERE rowid = (SELECT min(rowid) FROM features) AND rowid <= ?"
-            while _used_bytes(database) > max_bytes:
+            while used_bytes(database) > max_bytes:
                 if not database.execute(evict, (self._last_old_row,)).rowcount:
                     database.rollback()
                     return
@@ -79,10 +81,3 @@ def _transaction(file: Path) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(file)) as database, database:
         database.execute("CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, value BLOB)")
         yield database
-
-
-def _used_bytes(database: sqlite3.Connection) -> int:
-    pages, free_pages, page_bytes = (
-        int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size")
-    )
-    return (pages - free_pages) * page_bytes
