@@ -8,7 +8,7 @@ their computing time, and the rest equally.
 
 Work before a worker's first task, and idle energy before the job runs, get the use PREPARE_USE. Idle energy from before
 the job was placed on nodes or after it ended belongs to no job. A reading is a snapshot of the cumulative counters of a
-node and a worker. Those of the worker restart from zero when its incarnation (the number of its start) changes.
+node and a worker. Those of the worker restart from zero when its incarnation changes.
 """
 
 from __future__ import annotations
@@ -55,7 +55,6 @@ def share_energy(
     """Charge the jobs for the energy that a node has used since its last heartbeat.
 
     Args:
-        heartbeat_at: The time of this heartbeat.
         jobs: The jobs with a worker on the node.
         last_reading: What this function returned for the last heartbeat. A job that is new on the node is charged from
             that reading on, or from now on if there is none.

@@ -1,12 +1,7 @@
 """Applies the nodes' heartbeats to the coordinator's counters, round histories and state of their jobs.
 
-A heartbeat has one report for each worker, the process that runs a job's tasks on a node. A worker's incarnation is a
-number that grows when it restarts. A view numbers a placement of the job's tasks, and to reconcile a job is to bring
-that placement up to date. The root is the task whose checkpoints make a round final, and its checkpoints are labelled
-with their rounds. A task with data has a slot, its numbered part of that data. A Desired is the message that tells a
-node what it should run, and a `JobEntry` is a job together with its history and log.
-
-This module does no I/O. Rows for the coordinator's database are queued in `effects`.
+A heartbeat has one report for each worker. The root is the task whose checkpoints make a round final, and they are
+labelled with their rounds. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Finds the nodes with data that contribute no updates to their federated training job. It does no I/O.
 
-The cause may be a fault, which is the failure of an op (a computation such as training), or that the worker keeps
-crashing, or that the node's updates are late round after round. A slot is one node's numbered part of the job's data,
-and a task without data has a negative one. A worker's incarnation rises each time it is started. A `JobEntry` is a job
-together with its history of rounds.
+The cause may be a fault, which is the failure of an op, or that the worker keeps crashing, or that the node's updates
+are late round after round. A task without data has a negative slot.
 """
 
 from __future__ import annotations

@@ -1,15 +1,10 @@
-"""The child process in which a worker runs a user's code, such as a Learner (training code). The other end is
-parent.py.
+"""The child process in which a worker runs a user's code. The other end is parent.py.
 
 It answers the worker's requests: it builds the user's Learners, calls them, validates what they return, and turns their
 exceptions into readable errors. Besides the user's code, it needs only numpy and the standard library.
 
 A request or reply consists of JSON values and named groups of arrays. A request's `trial_s` is the time limit of a dry
 run, and is 0 otherwise. A reply's `numbers` holds the metrics.
-
-An error's text may quote private data, so a `Problem` has three forms: the full text, a `public` one that reveals
-nothing about the data, and an `unsealed` one that may travel without encryption. `public(...)` marks a text that is
-safe as it is.
 """
 
 from __future__ import annotations
@@ -173,9 +168,8 @@ class UserCodeHost:
 class LearnerHost(UserCodeHost):
     """Hosts the instances of one job's Learner.
 
-    There is one for each slot (a node's numbered part of the training data), and one that only evaluates for the whole
-    job (`central`). If `setup["flower"]` is set, the user's code is a client for the federated learning framework
-    Flower, and is wrapped as a Learner.
+    There is one for each slot, and one that only evaluates for the whole job (`central`). If `setup["flower"]` is set,
+    the user's code is a Flower client, and is wrapped as a Learner.
     """
 
     def __init__(self, setup: Mapping[str, Any]) -> None:

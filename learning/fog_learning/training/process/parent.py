@@ -1,9 +1,6 @@
 """Starts and calls the child process in which a worker runs a user's code (ADR 52). The other end is child.py.
 
-The worker is this process, which runs one job on a node. The user's code is a Learner, which trains and evaluates, or a
-Strategy, which aggregates. A fault in it becomes an OpError with a text for the user. Such a text may quote private
-data, so a `Problem` also carries redacted forms that may leave the node, and `public(...)` marks a text that is safe as
-it is.
+A fault in that code becomes an OpError, whose text may quote private data unless `public(...)` marks it.
 """
 
 from __future__ import annotations
@@ -353,8 +350,7 @@ class LearnerProcess(UserCodeProcess):
     ) -> pipe.PipeMessage:
         """Call a method of `child.LearnerHost`. Raises OpError if the user's code fails.
 
-        The child has a Learner for each `slot` (a node's numbered part of the training data, out of `slots`), and a
-        `central` one that evaluates on the test set.
+        The child has a Learner for each `slot`, and a `central` one that evaluates on the test set.
         """
         return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
 

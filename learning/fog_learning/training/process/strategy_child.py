@@ -1,4 +1,4 @@
-"""Builds and calls a Strategy (a user's aggregation code) in a child process of the job's worker process.
+"""Builds and calls a Strategy in a child process of the job's worker.
 
 The other end is backends/strategy.py. Each public method of `StrategyHost` answers the request of its name. Requests
 and replies consist of JSON values and named groups of arrays.
@@ -71,9 +71,9 @@ class StrategyHost(UserCodeHost):
     def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the next weights, and the `state` that the Strategy keeps from round to round.
 
-        The request's `each` lists the example count and slot (the number of the node's part of the data) of each
-        update, and `facts` has further arguments of `Updates`, such as the round. The arrays of update 0 are in the
-        groups "0" and "0/extras", and those of the mean in "mean" and "mean/extras".
+        The request's `each` lists the example count and slot of each update, and `facts` has further arguments of
+        `Updates`, such as the round. The arrays of update 0 are in the groups "0" and "0/extras",
+        and those of the mean in "mean" and "mean/extras".
         """
 
         def update(name: str, examples: float, slot: int = -1) -> Update:
