@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import struct
 
 import numpy as np
+import soundfile
 
 
 def tone(hertz: float, rate: int, seconds: float = 0.1) -> np.ndarray:
@@ -46,6 +48,12 @@ def wav(
         header += struct.pack("<HHIH", 22, bits, 0, tag) + bytes.fromhex("000000001000800000aa00389b71")
     body = b"WAVE" + chunk(b"fmt ", header) + before + chunk(b"data", data, size) + after
     return b"RIFF" + struct.pack("<I", len(body) if size is None else size) + body
+
+
+def compressed(samples, container="FLAC", subtype="PCM_16", rate=16_000) -> bytes:
+    """Return a file in another format, as libsndfile writes it."""
+    soundfile.write(file := io.BytesIO(), samples, rate, subtype, format=container)
+    return file.getvalue()
 
 
 def chunk(name: bytes, content: bytes, size: int | None = None) -> bytes:

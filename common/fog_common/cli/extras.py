@@ -35,6 +35,7 @@ EXTRA_BY_LIBRARY: Final = {
     "scipy": "planner",
     "skl2onnx": "export-sklearn",
     "sklearn": "torch",
+    "soundfile": "tables",
     "sqlalchemy": "coordinator",
     "starlette": "ui",
     "tensorboard": "tensorboard",

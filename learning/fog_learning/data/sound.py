@@ -1,4 +1,4 @@
-"""Decode one WAV file and fit it to a model's input, with numpy alone.
+"""Decode one WAV, FLAC or Ogg file with libsndfile, and fit it to a model's input.
 
 The audio is mixed to mono, resampled to the model's rate, and divided into clips of the model's length. A frame is
 one sample of every channel.
@@ -6,11 +6,14 @@ one sample of every channel.
 
 from __future__ import annotations
 
+import re
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from io import SEEK_END, BytesIO
 from math import ceil, gcd
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -19,27 +22,28 @@ from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import MAX_SAMPLE_COUNT, MAX_SAMPLE_RATE, SoundInput
 from fog_learning.data.errors import DataError
 
+if TYPE_CHECKING:
+    from soundfile import SoundFile
+
 Array = np.ndarray[Any, Any]
 
 SOUND_SUFFIXES: Final = (
     ".wav",
     ".wave",
     ".flac",
-    ".mp3",
     ".ogg",
     ".oga",
     ".opus",
+    ".mp3",
     ".m4a",
     ".aac",
     ".webm",
     ".aif",
     ".aiff",
 )
-"""Only WAV can be read. The other formats are listed so that they get an error that says so."""
-PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
-"""The format tags in a WAV header."""
-MAX_CHUNKS: Final = 1000
-"""The number of RIFF chunks that are searched for the samples."""
+"""Those from MP3 on cannot be read, and are listed so that they get an error that says so."""
+MAX_DECOMPRESSED_VALUES: Final = 8 * MAX_SAMPLE_COUNT
+"""The most samples of all channels in a FLAC or Ogg file for one answer. A small file can hold hours of silence."""
 MAX_RATE_RATIO: Final = 64
 """The maximum ratio of a file's sample rate to the model's. The low-pass filter grows with it."""
 UNKNOWN_SIZE: Final = 0x7FFF0000
@@ -57,16 +61,9 @@ fewer, and others use the nearest position.
 BLOCK_VALUES: Final = 1 << 18
 """The number of samples that are mixed, or of filter weights that are applied, at a time. It bounds the memory."""
 
-_OTHER_FORMATS: Final = {
-    b"fLaC": "FLAC",
-    b"OggS": "Ogg",
-    b"ID3": "MP3",
-    b"\xff\xfb": "MP3",
-    b"\xff\xf3": "MP3",
-    b"\x1aE\xdf\xa3": "WebM",
-    b"FORM": "AIFF",
-    b"RIFX": "big-endian RIFX",
-}
+_READABLE: Final = re.compile(rb"(RIFF|RF64)....WAVE|fLaC|OggS", re.DOTALL)
+"""libsndfile has parsers for many more formats, which a request to a node shall not reach."""
+_SUBTYPES: Final = ("PCM", "FLOAT", "DOUBLE", "VORBIS", "OPUS")
 _CONVERT_HINT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
 
 
@@ -75,14 +72,15 @@ class BadSound(DataError):
 
 
 class Recording(NamedTuple):
-    """The validated header of a WAV file. Its samples begin at the byte `data_offset`."""
+    """The validated header of a file."""
 
     rate: int
     channels: int
-    sample_bytes: int
-    is_float: bool
-    data_offset: int
     frames: int
+    is_float: bool
+    is_compressed: bool
+    mended_header: bytes
+    """What libsndfile is shown in place of the file's first bytes, or nothing."""
 
     @property
     def seconds(self) -> float:
@@ -90,27 +88,28 @@ class Recording(NamedTuple):
 
 
 def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
-    """Decode a whole WAV file to mono at the model's sample rate.
+    """Decode a whole file to mono at the model's sample rate.
 
     Returns:
         Float32 samples in -1..1, of shape (clips, `sound_input.length`). A short recording is padded with silence.
 
     Raises:
-        BadSound: The file is not a usable WAV file, or is too long or too short.
+        BadSound: The file is unusable, too long or too short.
     """
     file = BytesIO(content)
     recording = read_recording(file, sound_input)
-    starts = clip_starts(recording, sound_input)
-    if len(starts) * sound_input.length > MAX_SAMPLE_COUNT:
-        raise BadSound(
-            f"is too long for one answer; divide it into parts of {MAX_SAMPLE_COUNT // 2 // sound_input.rate} s"
-        )
-    return np.stack([decode_clip(file, recording, sound_input, start) for start in starts.tolist()])
+    max_s = MAX_SAMPLE_COUNT / sound_input.rate
+    if recording.is_compressed:
+        max_s = min(max_s, MAX_DECOMPRESSED_VALUES / (recording.rate * recording.channels))
+    if len(_clip_range(recording, sound_input)) > max(1, max_s * sound_input.rate / sound_input.length):
+        raise BadSound(f"is too long for one answer; divide it into parts of {max(1, int(max_s / 2))} s")
+    starts = clip_starts(recording, sound_input).tolist()
+    return np.stack([decode_clip(file, recording, sound_input, start) for start in starts])
 
 
 def read_recording(file: BinaryIO, sound_input: SoundInput) -> Recording:
-    """Return the header of a WAV file that a model is to answer. Raise BadSound if it is unusable or too short."""
-    recording = read_wav(file)
+    """Return the header of a file that a model is to answer. Raise BadSound if it is unusable or too short."""
+    recording = read_header(file)
     if sound_input.min_length and recording.seconds < sound_input.min_length / sound_input.rate:
         needed_s = sound_input.length / sound_input.rate
         raise BadSound(f"is too short: the model takes {needed_s:g} s; record that long, or train on shorter examples")
@@ -119,10 +118,14 @@ def read_recording(file: BinaryIO, sound_input: SoundInput) -> Recording:
 
 def clip_starts(recording: Recording, sound_input: SoundInput) -> Array:
     """Return the first frame of each clip. The last may overlap the one before, so that it needs no added silence."""
+    starts = _clip_range(recording, sound_input)
+    return np.array(starts).clip(0, max(0, recording.frames - starts.step))
+
+
+def _clip_range(recording: Recording, sound_input: SoundInput) -> range:
     clip_frames = max(1, sound_input.length * recording.rate // sound_input.rate)
     # A recorder that stops a moment late makes no further clip.
-    starts = np.arange(0, max(1, recording.frames - 1 - clip_frames // 20), clip_frames)
-    return starts.clip(0, max(0, recording.frames - clip_frames))
+    return range(0, max(1, recording.frames - 1 - clip_frames // 20), clip_frames)
 
 
 def decode_clip(file: BinaryIO, recording: Recording, sound_input: SoundInput, first_frame: int) -> Array:
@@ -144,108 +147,98 @@ def decode_clip(file: BinaryIO, recording: Recording, sound_input: SoundInput, f
     return np.pad(samples[: sound_input.length], (0, max(0, sound_input.length - len(samples))))
 
 
-def read_wav(file: BinaryIO) -> Recording:
-    """Read the header, and find the samples. Raise `BadSound` if the file is not a usable WAV file."""
+def read_header(file: BinaryIO) -> Recording:
+    """Return the header of a file. Raise `BadSound` if the file is unusable."""
     file_size = file.seek(0, SEEK_END)
-    start = _read_at(file, 0, 12)  # the RIFF header
-    # A file that ends within the word WAVE passes this test, and is reported as truncated below.
-    if not start.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(start[8:]):
-        raise BadSound(_describe_non_wav(start))
-    offset = 12
-    header = None
-    rf64_size = None
-    for _ in range(MAX_CHUNKS):
-        chunk = _read_at(file, offset, 8 + 40)  # the longest header, that of EXTENSIBLE, has 40 bytes
-        if len(chunk) < 8:
-            raise BadSound("is truncated or damaged before its samples; copy or send all of it")
-        name, size = struct.unpack_from("<4sI", chunk)
-        content = chunk[8:]
-        offset += 8
-        if name == b"fmt ":
-            header = content[:size]
-        elif name == b"ds64":  # where RF64 keeps the size of its samples
-            rf64_size = int.from_bytes(content[8:16], "little")
-        elif name == b"data" and header is not None:
-            return _parse_recording(header, offset, _data_size(content, rf64_size or size, file_size - offset))
-        offset += size + size % 2  # chunks are padded to an even length
-    raise BadSound("is damaged; save it again")
+    if not file_size:
+        raise BadSound("is empty")
+    file.seek(0)
+    if not _READABLE.match(file.read(12)):
+        raise BadSound(f"is not a WAV, FLAC or Ogg file; {_CONVERT_HINT}")
+    with _open(file, b"") as sound:
+        if not sound.subtype.startswith(_SUBTYPES):
+            raise BadSound(f"is compressed as {sound.subtype}; {_CONVERT_HINT}")
+        is_compressed = sound.format in ("FLAC", "OGG")
+        header = b"" if is_compressed else _mended_wav_header(file, file_size)
+    with _open(file, header) as sound:
+        if sound.samplerate > MAX_SAMPLE_RATE:
+            raise BadSound(f"has over {MAX_SAMPLE_RATE} samples a second; resample it")
+        if not sound.frames:
+            raise BadSound("has no samples")
+        if sound.format == "FLAC":  # only its end shows whether it is as long as it says
+            sound.seek(sound.frames - 1)
+        is_float = sound.subtype in ("FLOAT", "DOUBLE")
+        return Recording(sound.samplerate, sound.channels, sound.frames, is_float, is_compressed, header)
 
 
-def _read_at(file: BinaryIO, offset: int, size: int) -> bytes:
-    file.seek(offset)
-    return file.read(size)
+def _mended_wav_header(file: BinaryIO, file_size: int) -> bytes:
+    """Return the header as libsndfile needs it, or nothing if it is fine. `file` stands at the first sample.
 
-
-def _describe_non_wav(content: bytes) -> str:
-    if not content:
-        return "is empty"
-    kind: str | None
-    if content[4:8] == b"ftyp":
-        kind = "MP4"
-    else:
-        kind = next((name for magic, name in _OTHER_FORMATS.items() if content.startswith(magic)), None)
-    return f"is {kind}, not WAV; {_CONVERT_HINT}" if kind else "is not a WAV file"
-
-
-def _data_size(first_bytes: bytes, size: int, available: int) -> int:
-    """Return the number of sample bytes. The data chunk declares `size`, and `available` bytes follow its header."""
-    only_metadata_follows = first_bytes[:4].lower() in (b"list", b"id3 ")
-    if size >= UNKNOWN_SIZE or (size == 0 and not only_metadata_follows):
-        return available
-    if size > available:
-        raise BadSound(f"is truncated: it has {available} of {size} bytes of samples; copy or send all of it")
-    return size
-
-
-def _parse_recording(header: bytes, data_offset: int, data_size: int) -> Recording:
-    if len(header) < 16:
-        raise BadSound("is damaged in its header; save it again")
-    tag, channels, rate, _, frame_bytes, bits = struct.unpack_from("<HHIIHH", header)
-    if tag == EXTENSIBLE and len(header) >= 26:  # the real format is at the start of the subformat GUID
-        (tag,) = struct.unpack_from("<H", header, 24)
-    if tag not in (PCM, FLOAT):
-        raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT_HINT}")
-    sample_bytes = frame_bytes // channels if channels and frame_bytes % channels == 0 else 0
-    supported_sizes = (1, 2, 3, 4) if tag == PCM else (4, 8)
-    if sample_bytes not in supported_sizes or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_SAMPLE_RATE:
+    libsndfile takes a truncated file for a short one, finds no samples in one that was recorded into a pipe, and
+    misreads 24 bits that are stored in 32.
+    """
+    header_size = file.tell()
+    file.seek(0)
+    original = file.read(header_size)
+    header = bytearray(original)
+    size_at = header.find(b"ds64") + 16 if header.startswith(b"RF64") else header_size - 4
+    size = int.from_bytes(header[size_at : size_at + 4], "little")
+    if file_size - header_size < size < UNKNOWN_SIZE:
         raise BadSound(
-            f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits"
+            f"is truncated: it has {file_size - header_size} of {size} bytes of samples; copy or send all of it"
         )
-    if data_size < frame_bytes:
-        raise BadSound("has no samples")
-    return Recording(rate, channels, sample_bytes, tag == FLOAT, data_offset, data_size // frame_bytes)
+    if size == 0 and file.read(4).lower() not in (b"list", b"id3 "):
+        header[-4:] = b"\xff" * 4
+    format_at = header.find(b"fmt ") + 8
+    channels, frame_bytes, bits = struct.unpack_from("<2xH8xHH", header.ljust(format_at + 16), format_at)
+    if (bits, frame_bytes) == (24, 4 * channels):
+        header[format_at + 14] = 32
+    return b"" if header == original else bytes(header)
+
+
+class _MendedFile:
+    """A file with other bytes at its start."""
+
+    def __init__(self, file: BinaryIO, header: bytes) -> None:
+        self._file = file
+        self._header = header
+        self.seek, self.tell = file.seek, file.tell
+
+    def read(self, size: int) -> bytes:
+        start = self._header[self.tell() : self.tell() + size]
+        return start + self._file.read(size)[len(start) :]
+
+
+@contextmanager
+def _open(file: BinaryIO, header: bytes) -> Iterator[SoundFile]:
+    import soundfile  # imported late: a worker without sound saves 3 MB
+
+    file.seek(0)
+    try:
+        with soundfile.SoundFile(_MendedFile(file, header)) as sound:
+            yield sound
+    except soundfile.SoundFileError:
+        raise BadSound(
+            "is truncated or damaged, or does not state its length; copy all of it, or save it again"
+        ) from None
 
 
 def _mix_to_mono(file: BinaryIO, recording: Recording, first_frame: int, frames: int) -> Array:
     """Return the mean over the channels for `frames` frames, as float32."""
     mono = np.empty(frames, np.float32)
-    frame_bytes = recording.channels * recording.sample_bytes
     step = max(1, BLOCK_VALUES // recording.channels)
-    for first in range(0, frames, step):
-        count = min(step, frames - first)
-        data = _read_at(file, recording.data_offset + (first_frame + first) * frame_bytes, count * frame_bytes)
-        if len(data) < count * frame_bytes:
-            raise BadSound("has become shorter since it was first read")
-        mono[first : first + step] = _mix_block(recording, data, count)
-    return mono
-
-
-def _mix_block(recording: Recording, data: bytes, frames: int) -> Array:
-    width = recording.sample_bytes
-    count = frames * recording.channels
-    if recording.is_float:
-        values = np.frombuffer(data, f"<f{width}", count)
-        if not np.abs(values).max() <= MAX_PEAK:  # negated, so that NaN is refused too
-            raise BadSound(
-                "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
-            )
-    elif width == 1:  # 8-bit samples are unsigned, with silence at 128
-        values = (np.frombuffer(data, np.uint8, count) - np.float32(128)) / 128
-    else:  # place each sample in the upper bytes of an int32, which keeps its sign
-        padded_bytes = np.zeros((count, 4), np.uint8)
-        padded_bytes[:, 4 - width :] = np.frombuffer(data, np.uint8, count * width).reshape(count, width)
-        values = padded_bytes.view("<i4").ravel().astype(np.float32) / 2**31
-    mono: Array = values.reshape(frames, recording.channels).mean(1, dtype=np.float32)
+    with _open(file, recording.mended_header) as sound:
+        sound.seek(first_frame)
+        for first in range(0, frames, step):
+            count = min(step, frames - first)
+            values = sound.read(count, "float32", always_2d=True)
+            if len(values) < count:
+                raise BadSound("is damaged, or has become shorter since it was first read")
+            if not np.abs(values).max() <= MAX_PEAK:  # negated, so that NaN is refused too
+                raise BadSound(
+                    "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
+                )
+            mono[first : first + step] = values.mean(1, dtype=np.float32)
     return mono
 
 

@@ -300,7 +300,7 @@ def test_a_node_takes_a_wav_file_in_every_form_of_request(row, element, peak):
     ):
         assert np.abs(tensor_array(reply(payload).outputs[0]).ravel() / peak - tone(440, 16_000))[100:-100].max() < 1e-3
     assert reply(content[:-10]).detail.startswith("the recording is truncated")
-    assert reply(photo()).detail == "the recording is not a WAV file"
+    assert reply(photo()).detail.startswith("the recording is not a WAV, FLAC or Ogg file")
 
 
 def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):

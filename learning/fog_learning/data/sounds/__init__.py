@@ -1,1 +1,1 @@
-"""Data sets of WAV files. Read `folders.py` first. `fog_learning.data.sound` decodes a single file."""
+"""Data sets of recordings. Read `folders.py` first. `fog_learning.data.sound` decodes a single file."""

@@ -1,7 +1,6 @@
-"""Present WAV files as rows of one length, which are decoded when a batch needs them.
+"""Present recordings as rows of one length, which are decoded when a batch needs them.
 
-A row, or clip, is one example of shape (1, samples). A long recording gives several, one after the other. The second
-argument of a `DataError` is the message that a node with private data reports instead of the first.
+A row, or clip, is one example of shape (1, samples). A long recording gives several, one after the other.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from fog_common.disclosure import as_problem
 from fog_common.wire.data.media import SoundInput
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
-from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_clip, read_wav
+from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_clip, read_header
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
@@ -53,7 +52,7 @@ class ClipReader:
         if not self._headers:
             raise DataError(
                 f"{folder}: none of its recordings can be read; {files[0].name} {self._broken[files[0]]}",
-                "none of its recordings can be read; they must be uncompressed WAV files",
+                "none of its recordings can be read; they must be WAV, FLAC or Ogg files",
             )
         self._files = [*self._headers]
         self.clip_counts = {file: len(self._starts(header)) for file, header in self._headers.items()}
@@ -115,7 +114,7 @@ class ClipReader:
     def _check_file(self, file: Path, headers_only: bool) -> Recording:
         """Return the file's header. Integer samples are always valid, while floats must be decoded to be checked."""
         with _open_sound(file) as content:
-            header = read_wav(content)
+            header = read_header(content)
             if header.is_float and not headers_only:
                 for start in self._starts(header).tolist():
                     decode_clip(content, header, self._sound, start)
@@ -132,9 +131,10 @@ class ClipReader:
         try:
             with _open_sound(file) as content:
                 # A recorder may append to a file, or replace it with one of another format.
-                if read_wav(content)._replace(frames=header.frames) != header:
+                current = read_header(content)._replace(frames=header.frames)
+                if (current.rate, current.channels) != (header.rate, header.channels):
                     raise BadSound("has changed its format since it was first read")
-                return decode_clip(content, header, self._sound, int(self._starts(header)[clip]))
+                return decode_clip(content, current, self._sound, int(self._starts(header)[clip]))
         except BadSound as error:
             self._broken[file] = str(error)
             log.warning("another recording of its folder stands in for %s, which %s", file, error)

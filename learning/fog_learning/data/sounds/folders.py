@@ -1,9 +1,7 @@
-"""Load a data set from folders of WAV files, which are laid out like folders of images.
+"""Load a data set from folders of recordings, which are laid out like folders of images.
 
 All nodes must make the same examples without seeing each other's files. The sample rate is therefore fixed, and the
-length is that of the model or one second. A job that finds anomalies needs no folders for classes. A "part" is the
-training or the test part of the data set. The second argument of a `DataError` is the message that a node with private
-data reports instead of the first.
+length is that of the model or one second. A job that finds anomalies needs no folders for classes.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ from fog_learning.data.train_test import (
 
 Array = np.ndarray[Any, Any]
 
-RECORDINGS: Final = FileKind("recordings", SOUND_SUFFIXES, "wav")
+RECORDINGS: Final = FileKind("recordings", SOUND_SUFFIXES, "wav, flac or ogg")
 SAMPLE_RATE: Final = 16_000
 """The usual rate for speech and for the sounds of machines."""
 SEARCH_DEPTH: Final = 4

@@ -54,8 +54,8 @@ ITEM_BYTES: Final = {
 MAX_MEDIA_ITEMS: Final = 256
 """The most files or texts in one request."""
 IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
-FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
-"""How JPEG, PNG and WAV files begin."""
+FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64", b"fLaC", b"OggS")
+"""How JPEG, PNG, WAV, FLAC and Ogg files begin."""
 # A Learner is the user's own training code, and to push a file is to upload it to the model registry.
 HOW_TO_DECLARE: Final = (
     "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; "

@@ -11,7 +11,7 @@ from scipy.io import wavfile
 
 from fog_common.wire.data.media import SoundInput
 from fog_learning.data.sound import BadSound, decode_sound
-from support.wav import chunk, tone, wav
+from support.wav import chunk, compressed, tone, wav
 
 WANTED = SoundInput(16_000, 1600)
 TONE = tone(440, 16_000)
@@ -68,6 +68,7 @@ def test_a_short_file_is_padded_and_a_long_one_is_heard_to_its_end(rate):
         {"size": 0x7FFFFFFF},
         {"size": 0x7FFFF000},
         {"before": chunk(b"LIST", b"odd") + chunk(b"fact", bytes(4))},
+        {"before": chunk(b"JUNK", b"") * 2000},
         {"after": chunk(b"LIST", b"tags")},
     ],
 )
@@ -83,19 +84,44 @@ def test_rf64_data_ends_at_the_size_in_the_ds64_chunk():
     assert np.array_equal(decode_sound(content, wanted), decode_sound(wav(TONE), wanted))
 
 
+def test_24_bits_that_are_stored_in_32_are_read():
+    content = wav(TONE, bits=32)
+    assert np.array_equal(decode_sound(content[:34] + b"\x18" + content[35:], WANTED), decode_sound(content, WANTED))
+
+
+@pytest.mark.parametrize(
+    ("form", "error"), [(("FLAC", "PCM_16"), 1e-4), (("OGG", "VORBIS"), 0.03), (("OGG", "OPUS"), 0.03)]
+)
+def test_flac_and_ogg_give_the_clips_of_the_wav_file(form, error):
+    stereo = np.stack([tone(437, 48_000, 0.95), tone(1234, 48_000, 0.95)], 1)
+    found, expected = (decode_sound(file, WANTED) for file in (compressed(stereo, *form, 48_000), wav(stereo, 48_000)))
+    assert found.shape == (10, 1600) and np.sqrt(np.square(found - expected).mean(1)).max() < error
+
+
+def test_a_small_file_that_unpacks_to_too_many_samples_is_refused(monkeypatch):
+    monkeypatch.setattr("fog_learning.data.sound.MAX_DECOMPRESSED_VALUES", 100_000)
+    assert len(decode_sound(compressed(np.zeros((16_000, 2))), WANTED)) == 10
+    with pytest.raises(BadSound, match="too long for one answer"):
+        decode_sound(compressed(np.zeros((16_000, 8))), WANTED)
+
+
+FLAC = compressed(TONE)
 BAD = {
     "is empty": b"",
     "is truncated: it has 3100 of 3200": wav(TONE)[:-100],
-    "is truncated or damaged before": wav(TONE)[:30],
-    "is compressed": wav(TONE, bits=8, tag=7),
-    "is FLAC": b"fLaC" + bytes(50),
-    "is not a WAV": b"RIFF\0\0\0\0WEBP" + bytes(50),
+    "is truncated or damaged": wav(TONE)[:30],
+    "is compressed as ULAW": wav(TONE, bits=8, tag=7),
+    "is not a WAV, FLAC or Ogg file": b"RIFF\0\0\0\0WEBP" + bytes(50),
+    "convert it": compressed(TONE, "AIFF", "PCM_16"),
+    "copy all of it": compressed(np.tile(TONE, 20))[:-500],
+    "does not state its length": FLAC[:22] + bytes(4) + FLAC[26:],
+    "damaged, or does not": FLAC[:21] + bytes([FLAC[21] | 15]) + FLAC[22:],  # claims to last for weeks
     "has no samples": wav([], after=chunk(b"LIST", b"tags")),
-    "rate: 0": wav(TONE, 0),
-    "rate: 4000000000": wav(TONE, 4_000_000_000),
+    "damaged": wav(TONE, 0),
+    "save it again": wav(TONE, 4_000_000_000),
+    "over 768000 samples a second": wav(TONE, 800_000),
     "not finite": wav([0, np.nan], bits=32, floats=True),
     "far outside -1 to 1": wav(TONE * 32768, bits=32, floats=True),
-    "is damaged": wav(TONE, before=chunk(b"JUNK", b"") * 2000),
 }
 
 

@@ -1,10 +1,12 @@
 """Folders of WAV files as a data set."""
 
+import io
 import os
 import tracemalloc
 
 import numpy as np
 import pytest
+import soundfile
 
 from fog_common.disclosure import problem_of
 from fog_common.wire.data.inputs import ExampleSummary
@@ -20,7 +22,7 @@ from fog_learning.data.stats.source import read_dataset_columns
 from fog_learning.data.train_test import split_for_evaluation
 from fog_learning.job.sections import Data
 from fog_learning.job.table_format import TableFormat
-from support.wav import tone, wav
+from support.wav import compressed, tone, wav
 
 CLIP = 1600
 
@@ -155,11 +157,11 @@ def test_one_file_is_a_data_set_without_labels(tmp_path):
         ("x.wav", b"", "is empty"),
         ("x.wav", wav([]), "has no samples"),
         ("x.wav", level(1)[:100], "is truncated"),
-        ("x.wav", wav([0.1], tag=17), "is compressed"),
-        ("x.flac", b"fLaC" + bytes(40), "is FLAC, not WAV"),
+        ("x.wav", wav([0.1], bits=8, tag=7), "is compressed"),
+        ("x.mp3", b"ID3" + bytes(40), "is not a WAV, FLAC or Ogg file"),
         ("x.wav", wav([0.0] * 3 * CLIP + [np.nan] * CLIP, bits=32, floats=True), "holds floats that are not finite"),
     ],
-    ids=["empty", "no samples", "truncated", "compressed", "flac", "nan"],
+    ids=["empty", "no samples", "truncated", "compressed", "mp3", "nan"],
 )
 def test_a_broken_file_is_left_out_with_a_note(tmp_path, name, content, reason):
     write(tmp_path, {f"a/{name}": content})
@@ -170,6 +172,12 @@ def test_a_broken_file_is_left_out_with_a_note(tmp_path, name, content, reason):
     dataset = load(tmp_path)
     assert (numbers(dataset.train_x), dataset.train_y.tolist()) == ([1, 2], [0, 1])
     assert noted(dataset, f"left out 1 file (a/{name}), which {reason}")
+
+
+def test_flac_files_are_rows_beside_wav_files(tmp_path):
+    write(tmp_path, {"a/1.wav": level(1), "b/2.flac": compressed(soundfile.read(io.BytesIO(level(2)))[0])})
+    dataset = load(tmp_path)
+    assert (numbers(dataset.train_x), dataset.train_y.tolist()) == ([1, 2], [0, 1])
 
 
 def test_a_pipe_and_a_dangling_link_are_left_out(tmp_path):
@@ -211,7 +219,7 @@ def test_a_table_beside_recordings_is_the_data_set_unless_the_model_takes_sound(
     table = load(tmp_path, input_shape=())
     assert table.features == ("size",)
     assert noted(table, "its recordings are not read; to train on them, move the other data files")
-    assert noted(load(tmp_path), "left out, as not wav: 1 file (rows.csv)")
+    assert noted(load(tmp_path), "left out, as not wav, flac or ogg: 1 file (rows.csv)")
 
 
 def test_a_text_that_is_no_data_set_does_not_hide_the_recordings(tmp_path):
