@@ -31,7 +31,7 @@ from fog_learning.serving.inference.baseline_answers import Deadband
 from fog_learning.serving.results.result_file import read_sums_card
 from fogctl.prediction.local_model import load_numpy_model
 from fogctl.prediction.served_answers import served_answers
-from foglearn.log_replay.alarms import runs_of
+from foglearn.log_replay.series_replay import runs_of
 
 Array = np.ndarray[Any, Any]
 Rule = Callable[[pd.DataFrame, pd.DataFrame], pd.DataFrame]

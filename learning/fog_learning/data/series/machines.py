@@ -39,6 +39,12 @@ class GroupRows(NamedTuple):
     runs: Array
     """A number that changes at each gap."""
 
+    def take(self, index: Array) -> GroupRows:
+        return GroupRows(*self[:2], *(each[index] for each in self[2:]))
+
+    def followed_by(self, later: GroupRows) -> GroupRows:
+        return GroupRows(*self[:2], *map(np.concatenate, zip(self[2:], later[2:], strict=True)))
+
     def window_ends(self, length: int, step: int, needed: Array) -> Array:
         """Return the last row of each window. As in serving, windows begin anew after a row that lacks a needed value."""
         index = np.arange(len(self.times))

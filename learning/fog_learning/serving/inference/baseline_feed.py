@@ -19,7 +19,8 @@ def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str
     assert baselines
     numbers = np.full(len(arrays[spec.name]), baselines.number_of(""), np.int64)
     if MACHINE_INPUT in arrays:
-        numbers[:] = [*map(baselines.number_of, arrays[MACHINE_INPUT].flat)]
+        names = arrays[MACHINE_INPUT].ravel().tolist()
+        numbers[:] = [*map({name: baselines.number_of(name) for name in {*names}}.get, names)]
     if signature.image:
         return {spec.name: arrays[spec.name], MACHINE_INPUT: numbers}
     windows = arrays[spec.name].astype(np.float64, copy=False)
@@ -32,9 +33,11 @@ def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str
             if 0 < (rows := baselines.machine(number).long_rows) <= windows.shape[2]:
                 history[numbers == number] = window_features(without_spikes(windows[numbers == number, :, -rows:]))
     short = np.ascontiguousarray(windows[:, :, -spec.shape[2] :])
-    for row in np.flatnonzero(numbers).tolist() if baselines.optional else ():
-        absent = {*np.flatnonzero(np.isnan(short[row, :, -1])).tolist()} - {*baselines.machine(int(numbers[row])).lacks}
-        if absent:
-            name = printable(signature.features[min(absent)], 128)
+    if baselines.optional:
+        is_absent = np.isnan(short[:, :, -1])
+        for number in set(numbers.tolist()):
+            is_absent[np.ix_(numbers == number, baselines.machine(number).lacks)] = False
+        for row, column in np.argwhere(is_absent & (numbers > 0)[:, None])[:1].tolist():
+            name = printable(signature.features[column], 128)
             raise DataError(f"row {row + 1}: its machine was learned with {name!r}, so that column needs numbers")
     return {spec.name: short, MACHINE_INPUT: numbers, HISTORY_INPUT: history}

@@ -41,6 +41,9 @@ def pack_bytes(values: Iterable[bytes]) -> bytes:
 
 def unpack_texts(data: bytes, count: int) -> list[str]:
     """Decode exactly `count` strings. Otherwise raise ValueError, whose message quotes no value."""
+    first = data[: LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES], "little")]
+    if count > 1 and len(data) == count * len(first) and data == bytes(first) * count:  # such as a log's one machine
+        return unpack_texts(first, 1) * count
     try:
         return [text.decode() for text in unpack_bytes(data, count)]
     except UnicodeError:

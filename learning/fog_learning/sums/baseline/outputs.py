@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from math import ceil, inf
 from typing import Any, Final, NamedTuple
 
@@ -136,7 +137,7 @@ class LongWindow:
         bucket = self._buckets[bucket_number % len(self._buckets)]
         if not place:
             bucket[:] = 0
-        new_rows = without_spikes(window[:, -self._step - 2 :])[:, -self._step :].clip(-MAX_OFFSET, MAX_OFFSET)
+        new_rows = self._new_rows(window)
         bucket[0] += new_rows.sum(1)
         bucket[1] += (new_rows * new_rows).sum(1)
         if place + 1 == self._bucket_steps and bucket_number + 1 >= len(self._buckets):
@@ -145,6 +146,51 @@ class LongWindow:
             if self._lost_rows and self._steps <= self._lost_until:
                 self._features = self._allowing_for_gap(levels, squares, self._bucket_steps * new_rows.shape[1])
         return self._features
+
+    def add_all(self, times: Array, windows: Array) -> Array:
+        """Do as `add` for each of the windows of a log, to the last bit."""
+        features = np.full((len(times), len(self._unknown)), np.nan)
+        if self.rows:
+            new_rows = self._new_rows(windows)
+            sums = np.concatenate([new_rows.sum(-1), (new_rows * new_rows).sum(-1)], -1)
+            follows_gap = abs(np.diff(times, prepend=self._time)) > self._max_gap
+            self._time = float(times[-1])
+            for first, end in pairwise([0, *(np.flatnonzero(follows_gap[1:]) + 1), len(times)]):
+                if follows_gap[first]:
+                    self._steps, self._features = 0, self._unknown
+                features[first:end] = self._add_sums(sums[first:end], new_rows.shape[-1])
+        return features
+
+    def _add_sums(self, sums: Array, step_rows: int) -> Array:
+        """Lay out the ring of buckets turn by turn, after the turn that the present one overwrites."""
+        count, width, steps = len(self._buckets), sums.shape[1], self._steps + np.arange(len(sums))
+        numbers, places = np.divmod(steps, self._bucket_steps)
+        first_bucket = numbers[0] - numbers[0] % count
+        slots = numbers - first_bucket
+        turns = np.zeros((slots[-1] // count + 2, count, width))
+        begun = slots[0] + bool(places[0])
+        turns[0] = self._buckets.reshape(count, width)
+        turns[1, :begun] = turns[0, :begun]
+        np.add.at(turns[1:].reshape(-1), (slots[:, None] * width + np.arange(width)).ravel(), sums.ravel())
+        self._steps += len(sums)
+        is_overwritten = np.arange(count)[:, None] <= slots[-1] % count
+        self._buckets = np.where(is_overwritten, turns[-1], turns[-2]).reshape(self._buckets.shape)
+        ends_bucket = (places + 1 == self._bucket_steps) & (numbers + 1 >= count)
+        if not ends_bucket.any():
+            return self._features
+        by_place = turns.swapaxes(0, 1).copy()
+        totals = by_place[:, 1:].cumsum(0)
+        for place in range(1, count):  # in the order in which `add` rounds
+            totals[:place] += by_place[place, :-1]
+        means = totals[slots % count, slots // count][ends_bucket] / (count * self._bucket_steps * step_rows)
+        levels, squares = np.hsplit(means, 2)
+        features = np.vstack([self._features, features_of_moments(levels, squares - levels * levels)])
+        self._features = features[-1].copy()
+        return np.asarray(features[ends_bucket.cumsum()])
+
+    def _new_rows(self, windows: Array) -> Array:
+        new_rows = without_spikes(windows[..., -self._step - 2 :])[..., -self._step :]
+        return np.ascontiguousarray(new_rows.clip(-MAX_OFFSET, MAX_OFFSET))  # how a sum rounds depends on the layout
 
     def _allowing_for_gap(self, levels: Array, squares: Array, bucket_rows: int) -> Array:
         """Return the features nearest to those before a restart that the lost rows could have given.
