@@ -6,8 +6,7 @@ A worker has a process of its own, or runs in the shared process. The workers' r
 - `life` starts the process and waits for its exit.
 - `read` forwards its reports.
 - `log` copies its output to the job's log.
-- `write` sends it frames, so that a frozen worker never blocks the daemon. Only the newest assignment (the job as the
-  coordinator wants it on this node) is kept for a slow worker.
+- `write` sends it frames, so that a frozen worker never blocks the daemon. A slow worker gets only the newest assignment.
 
 If the daemon dies, its workers end too: their sockets close, and on Linux the kernel kills them.
 """
@@ -20,7 +19,6 @@ import queue
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
@@ -56,8 +54,8 @@ from fog_agent.shared.policy import is_private
 from fog_agent.shared.spawner_connection import ForkedProcess
 from fog_common.bus.base import LinkStats
 from fog_common.disclosure import RUN_CHECK_HINT, without_values
-from fog_common.system.child_process import child_environment, child_pids, resident_bytes
-from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.child_process import child_pids, resident_bytes
+from fog_common.system.child_start import module_command, start_child
 from fog_common.system.heap import compact_heap_variables
 from fog_common.system.logs import without_timestamp
 from fog_common.system.memory import machine_memory
@@ -103,10 +101,8 @@ class WarmSpawner:
 
     def _run_once(self, path: str) -> int:
         """Run one spawner until it exits, and return its exit code."""
-        command = command_tied_to_parent(sys.executable, "-m", "fog_agent.worker.spawner", "--socket", path)
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment(), start_new_session=True
-        ) as process:
+        command = module_command("fog_agent.worker.spawner", "--socket", path)
+        with start_child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None) as process:
             for line in process.stdout or ():
                 if line == b"ready\n":
                     self.socket_path = path
@@ -115,7 +111,7 @@ class WarmSpawner:
         return process.returncode
 
 
-SHARED_PROCESS_COMMAND: Final = (sys.executable, "-m", "fog_agent.worker.shared_process")
+SHARED_PROCESS_COMMAND: Final = module_command("fog_agent.worker.shared_process")
 EXIT_GRACE_S: Final = 10.0
 """How long a worker that has closed its socket may take to exit before it is killed."""
 MAX_PENDING_QUERIES: Final = 32
@@ -259,9 +255,9 @@ class WorkerProcesses:
             return
         self._running[job] = worker
         if self._throttle.reason:
-            worker.throttle(self._throttle)
+            worker.update(self._throttle)
         if self._link_limits != LinkLimits():
-            worker.set_link_limits(self._link_limits)
+            worker.update(self._link_limits)
         worker.start()
 
     def set_datasets(self, config: AgentConfig, datasets: dict[str, str], ledger_names: dict[str, str]) -> None:
@@ -276,13 +272,13 @@ class WorkerProcesses:
             log.info("%s", throttle.reason or "training goes on at full speed")
             self._throttle = throttle
             for worker in self._running.values():
-                worker.throttle(throttle)
+                worker.update(throttle)
 
     def set_link_limits(self, limits: LinkLimits) -> None:
         """Limit the use of the node's network connection for all workers, including those that start later."""
         self._link_limits = limits
         for worker in self._running.values():
-            worker.set_link_limits(limits)
+            worker.update(limits)
 
     def assign(self, job: str, desired: DesiredJob) -> None:
         if worker := self._running.get(job):
@@ -350,7 +346,7 @@ class WorkerProcesses:
         spawner = self._config.spawner if self._warm_spawner is None else self._warm_spawner.socket_path
         if spawner and not torch_free:
             return lambda sock, log_fd: ForkedProcess(spawner, sock, log_fd)
-        command = list(self._config.worker_command) or [sys.executable, "-m", "fog_agent.worker"]
+        command = self._config.worker_command or module_command("fog_agent.worker")
         variables = compact_heap_variables() if self._config.memory_mb and not torch_free else {}
         return lambda sock, log_fd: _start_subprocess(command, sock, log_fd, **variables)
 
@@ -365,10 +361,8 @@ class _WorkerProcess:
         self._launch = launch
         self._log = log
         self._on_event = on_event
-        self._pending_assignment: deque[DesiredJob] = deque(maxlen=1)
-        self._pending_throttle: deque[Throttle] = deque(maxlen=1)
-        self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
-        self._pending_other_workers: deque[OtherWorkers] = deque(maxlen=1)
+        self._newest: dict[type, Frame] = {}
+        """The frames that wait to be sent, and of which only the newest of each kind counts."""
         self._pending_queries: deque[Frame] = deque(maxlen=MAX_PENDING_QUERIES)
         self._other_workers = OtherWorkers()
         self._writer_wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
@@ -399,22 +393,16 @@ class _WorkerProcess:
         self.expected_bytes = desired.memory_bytes
         self._runs_user_code = _has_user_code(desired.spec)
         self._log.private |= is_private(desired, self._setup.privacy_budgets)
-        self._pending_assignment.append(desired)
-        self._writer_wakeups.put(True)
+        self.update(Assign(desired))
 
-    def throttle(self, throttle: Throttle) -> None:
-        self._pending_throttle.append(throttle)
-        self._writer_wakeups.put(True)
-
-    def set_link_limits(self, limits: LinkLimits) -> None:
-        self._pending_link_limits.append(limits)
+    def update(self, frame: Throttle | LinkLimits | OtherWorkers | Assign) -> None:
+        self._newest[type(frame)] = frame
         self._writer_wakeups.put(True)
 
     def set_other_workers(self, others: OtherWorkers) -> None:
         if others != self._other_workers:
             self._other_workers = others
-            self._pending_other_workers.append(others)
-            self._writer_wakeups.put(True)
+            self.update(others)
 
     def forward(self, frame: Frame) -> None:
         self._pending_queries.append(frame)
@@ -539,14 +527,9 @@ class _WorkerProcess:
         try:
             pipe.send(self._daemon_socket, self._setup)
             while self._writer_wakeups.get():
-                if self._pending_throttle:
-                    pipe.send(self._daemon_socket, self._pending_throttle.popleft())
-                if self._pending_link_limits:
-                    pipe.send(self._daemon_socket, self._pending_link_limits.popleft())
-                if self._pending_other_workers:
-                    pipe.send(self._daemon_socket, self._pending_other_workers.popleft())
-                while self._pending_assignment and not self._stop_requested:
-                    pipe.send(self._daemon_socket, Assign(self._pending_assignment.popleft()))
+                for kind in (Throttle, LinkLimits, OtherWorkers, Assign):  # the limits come before the work
+                    if (frame := self._newest.pop(kind, None)) and not self._stop_requested:
+                        pipe.send(self._daemon_socket, frame)
                 while self._pending_queries:
                     pipe.send(self._daemon_socket, self._pending_queries.popleft())
                 if self._stop_requested:
@@ -565,18 +548,8 @@ class _WorkerProcess:
 def _start_subprocess(
     command: Sequence[str], sock: socket.socket, log_fd: int, **variables: str
 ) -> subprocess.Popen[bytes]:
-    """Start a worker in its own session, so that Ctrl-C reaches only the daemon, which then stops it cleanly."""
     fd = sock.fileno()
-    tethered_command = command_tied_to_parent(*command, "--fd", str(fd))
-    return subprocess.Popen(
-        tethered_command,
-        stdin=subprocess.DEVNULL,
-        stdout=log_fd,
-        stderr=log_fd,
-        env=child_environment(**variables),
-        pass_fds=(fd,),
-        start_new_session=True,
-    )
+    return start_child((*command, "--fd", str(fd)), variables, log_fd, pass_fds=(fd,))
 
 
 def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | None) -> str:

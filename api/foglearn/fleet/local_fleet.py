@@ -32,8 +32,7 @@ from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
-from fog_common.system.child_process import child_environment
-from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.child_start import start_child
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ListNodes
@@ -337,11 +336,9 @@ class LocalFleet:
     # -- processes -------------------------------------------------------------------------
 
     def spawn(self, name: str, command: list[str], stdin: int = subprocess.DEVNULL) -> None:
-        env = child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
+        env = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         with open(self.folder / f"{name}.log", "ab") as log:
-            self.processes[name] = subprocess.Popen(
-                command_tied_to_parent(*command), stdin=stdin, stdout=log, stderr=log, env=env, start_new_session=True
-            )
+            self.processes[name] = start_child(command, env, log, stdin=stdin)
 
     def kill(self, name: str, signum: int = signal.SIGKILL, wait_s: float = 10.0) -> None:
         process = self.processes.pop(name)

@@ -22,9 +22,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from fog_agent.worker.monitor.sampling import AnsweredRows, TokenBucket
+from fog_agent.worker.monitor.sampling import AnsweredRows
 from fog_common.compat.formats import check_format
 from fog_common.system.durable_files import write_durably
+from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_features import features_of, object_detector_features

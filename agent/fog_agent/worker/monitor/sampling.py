@@ -1,13 +1,11 @@
 """Samples the rows that a served model has answered, for drift detection and for capture.
 
-To capture it is to store it on the node, so that it can be labelled and used for retraining. This module also converts
-a row's inputs to and from their compact stored form. A model's Signature describes its inputs, outputs and classes.
+This module also converts a row's inputs to and from their compact stored form.
 """
 
 from __future__ import annotations
 
 import itertools
-import math
 import time
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,6 +17,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import CapturedRow
+from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
@@ -33,26 +32,6 @@ Array = np.ndarray[Any, Any]
 
 EXTRA_CANDIDATE_REQUESTS: Final = 16
 """The sampler looks at this many requests, plus two for each row that it may capture."""
-
-
-class TokenBucket:
-    """A token bucket with one token per row. It starts full."""
-
-    def __init__(self, rate_per_s: float, capacity: float) -> None:
-        self.rate_per_s = rate_per_s
-        self._capacity = capacity
-        self._tokens = capacity
-        self._updated_at = -math.inf  # so the bucket is full at first, whatever the clock shows
-
-    def available(self, now: float) -> float:
-        return min(self._capacity, self._tokens + (now - self._updated_at) * self.rate_per_s)
-
-    def take(self, now: float, requested: int) -> int:
-        self._tokens = self.available(now)
-        self._updated_at = now
-        granted = min(requested, int(self._tokens))
-        self._tokens -= granted
-        return granted
 
 
 class AnsweredRows:
