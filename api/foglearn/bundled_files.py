@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import Final, Literal
 
-from fog_common.errors import ConfigError
+from fog_common.errors import explain_os_error
 
 BUNDLED_PATHS: Final = (
     "examples",
@@ -73,7 +73,7 @@ def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False)
     for path, source in bundled_files().items():
         target = Path(folder).expanduser() / path
         content = source.read_bytes()
-        try:
+        with explain_os_error(f"cannot write {target}", "name another folder"):
             if target.is_file() and target.stat().st_size == len(content) and target.read_bytes() == content:
                 outcomes[target] = "unchanged"
             elif os.path.lexists(target) and not force:
@@ -81,8 +81,6 @@ def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False)
             else:
                 _write_atomically(target, content)
                 outcomes[target] = "written"
-        except OSError as error:
-            raise ConfigError(f"cannot write {target}: {error.strerror}; name another folder") from None
     return outcomes
 
 

@@ -156,9 +156,14 @@ class Fleet:
         """
         from foglearn.training import announce, choose_job, plain_changes
 
-        node_names = [nodes] if isinstance(nodes, str) else list(nodes)
         chosen = choose_job(
-            self._client, dataset, label=label, task=task, name=name, nodes=node_names, changes=plain_changes(changes)
+            self._client,
+            dataset,
+            label=label,
+            task=task,
+            name=name,
+            nodes=_as_list(nodes),
+            changes=plain_changes(changes),
         )
         announce(chosen)
         return self.submit(chosen.job).wait(timeout=timeout)
@@ -263,9 +268,8 @@ class Fleet:
         Raises:
             ConfigError: No node has the data set, or an argument is wrong.
         """
-        node_names = [nodes] if isinstance(nodes, str) else list(nodes)
         return data_stats(
-            self._client, name, label=label, nodes=node_names, min_rows=min_rows, format=format, wait_s=timeout
+            self._client, name, label=label, nodes=_as_list(nodes), min_rows=min_rows, format=format, wait_s=timeout
         )
 
     def serve(
@@ -317,11 +321,11 @@ class Fleet:
             TimedOut: No node answers yet. The job keeps running.
         """
         select = _selection(tier, site, nodes, labels)
-        source_names = [sources] if isinstance(sources, str) else list(dict.fromkeys(sources))
+        source_names = list(dict.fromkeys(_as_list(sources)))
         job = submission.serving_job(model, has_sources=bool(source_names))
         source_keys = {"sources": source_names or None, "events": events, "hold_s": hold, "min_score": min_score}
-        source_keys["count_classes"] = ([count] if isinstance(count, str) else list(count)) or None
-        source_keys["alarm_classes"] = ([alarm] if isinstance(alarm, str) else list(alarm)) or None
+        source_keys["count_classes"] = _as_list(count) or None
+        source_keys["alarm_classes"] = _as_list(alarm) or None
         job["method"] |= {key: value for key, value in source_keys.items() if value is not None}
         if select:
             job["nodes"] = {"select": select}
@@ -491,7 +495,7 @@ class Fleet:
             TimedOut: A node has not confirmed it within two minutes.
         """
         job, _ = read_serving(self._client, model)
-        return accept_drift(self._client, job, [nodes] if isinstance(nodes, str) else nodes, forget)
+        return accept_drift(self._client, job, _as_list(nodes), forget)
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
         """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from
@@ -620,7 +624,7 @@ def local_fleet(
     shared_options = {"methods": list(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
     dataset_paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
     agent_options = shared_options | {
-        "allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models),
+        "allow_models": _as_list(allow_models),
         "datasets": dataset_paths,
     }
     with contextlib.ExitStack() as exit_stack:
@@ -647,15 +651,17 @@ def local_fleet(
         return Fleet(exit_stack.enter_context(client), exit_stack.pop_all())
 
 
+def _as_list(names: str | Iterable[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
 def _selection(
     tier: str | Iterable[str], site: str | Iterable[str], nodes: str | Iterable[str], labels: Mapping[str, str] | None
 ) -> dict[str, Any]:
     if tier and nodes:
         raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
     selectors = {"tier": tier, "site": site, "names": nodes}
-    select: dict[str, Any] = {
-        key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value
-    }
+    select: dict[str, Any] = {key: _as_list(value) for key, value in selectors.items() if value}
     if labels:
         select["labels"] = labels
     return select

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 from blake3 import blake3
 
-from fog_common.errors import ConfigError, FogError, TimedOut
+from fog_common.errors import ConfigError, FogError, TimedOut, explain_os_error
 from fog_common.files.digest_check import STEP_BYTES
 from fog_common.files.fetch import FileFetch
 from fog_common.files.folder import FolderFileStore
@@ -68,13 +68,11 @@ def upload(client: Client, source: bytes | Path) -> StoredFile:
         FogError: The coordinator cannot store it.
         TimedOut: The transfer stalled.
     """
-    if isinstance(source, Path):
-        check_upload(source)
-    try:
-        with open(source, "rb") if isinstance(source, Path) else io.BytesIO(source) as stream:
-            return _upload(client, stream)
-    except OSError as error:
-        raise ConfigError(f"cannot read {source!s}: {error.strerror or error}") from None
+    if not isinstance(source, Path):
+        return _upload(client, io.BytesIO(source))
+    check_upload(source)
+    with explain_os_error(f"cannot read {source}"), open(source, "rb") as stream:
+        return _upload(client, stream)
 
 
 def download(client: Client, file: StoredFile, destination: Path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fog_common.crypto import code_signing
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_at_most
 from foglearn.settings import config_home
 
@@ -49,11 +49,7 @@ def read_key(configured_path: Path | str | None) -> Ed25519PrivateKey:
 def write_new_key(path: Path) -> None:
     """Generate a signing key and write it. Raise ConfigError if the file exists or cannot be written."""
     content = code_signing.generate_key_pem()
-    try:
+    with explain_os_error(f"cannot write a new key to {path}", "--key FILE names another place"):
         path.parent.mkdir(parents=True, exist_ok=True)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(content)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot write a new key to {path}: {error.strerror}; --key FILE names another place"
-        ) from None

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.config import unknown_name_message
 from fog_common.crypto.code_signing import sign_code
-from fog_common.errors import ConfigError, TooLarge, WireError
+from fog_common.errors import ConfigError, TooLarge, WireError, explain_os_error
 from fog_common.files.project_archive import unpack
 from fog_common.files.store import stored_file
 from fog_common.ids import is_id, validate_id
@@ -62,11 +62,8 @@ def read_source(path: Path, factory: str) -> bytes:
     """Read a module's source. Raise ConfigError unless it is Python, defines `factory` and has no relative import."""
     if not re.fullmatch(FACTORY_PATTERN, factory):
         raise ConfigError(f"--factory: name the class or function in {path.name} that builds the model")
-    try:
-        with path.open("rb") as file:
-            source = file.read(MAX_MODULE_BYTES + 1)
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
+    with explain_os_error(str(path)), path.open("rb") as file:
+        source = file.read(MAX_MODULE_BYTES + 1)
     if len(source) > MAX_MODULE_BYTES:
         raise ConfigError(f"{path}: a module has at most {MAX_MODULE_BYTES} B; weights belong in model.weights")
     try:

@@ -25,7 +25,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
+from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, explain_os_error
 from fog_common.wire.api.jobs import JobStatus, MetricInfo
 from fog_common.wire.api.requests import FetchResult, ListJobs, ReadJob
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED
@@ -152,13 +152,10 @@ def sweep(
     for index, (_, spec) in enumerate(points):
         run_setting = replace(setting, spec=spec, seed=index % seeds)
         calls.append(partial(_simulate, run_setting, methods, code_digest(_project_folders(spec))))
-    try:
+    with explain_os_error(
+        f"finished runs cannot be kept in {cache_folder('sweeps')}", "set XDG_CACHE_HOME to another folder"
+    ):
         store = RunStore(cache_folder("sweeps"), _input_files(setting, points))
-    except OSError as error:
-        raise ConfigError(
-            f"finished runs cannot be kept in {cache_folder('sweeps')}: {error.strerror}; "
-            "set XDG_CACHE_HOME to another folder"
-        ) from None
     with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
         runner = Runner(store, pool if executor is None else ExecutorPool(executor), fresh)
         if progress is not None:

@@ -17,6 +17,9 @@ FogError
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 
 class FogError(Exception):
     """The base class of all errors that foglearn raises on purpose."""
@@ -106,3 +109,12 @@ class TooLarge(WireError):
         )
         self.size_bytes = size_bytes
         self.limit_bytes = limit_bytes
+
+
+@contextmanager
+def explain_os_error(subject: str, advice: str = "") -> Iterator[None]:
+    """Turn an OSError in the block into a ConfigError that reads "SUBJECT: the system's reason; ADVICE"."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{subject}: {error.strerror or error}{advice and f'; {advice}'}") from None

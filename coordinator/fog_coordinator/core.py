@@ -23,6 +23,7 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, PAUSED, WAITING
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.messages import (
     Announce,
     Goodbye,
@@ -524,7 +525,7 @@ class Core:
             self._payload_limits_due_at,
             self.files.next_timer(),
         )
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def take_effects(self) -> list[Effect]:
         """Return the effects to perform now, in order. Each effect is returned once."""

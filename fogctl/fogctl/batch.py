@@ -6,7 +6,6 @@ its own entry in the audit log.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
@@ -90,7 +89,7 @@ class Batch:
             Refused: There is no terminal, and the command `needs_yes` to go on without one.
             typer.Abort: The user has said no.
         """
-        can_ask = not self._out.json and sys.stdin.isatty()
+        can_ask = self._out.can_ask
         if not self.planned or not (can_ask or needs_yes):
             return False
         for line in (*(item.line for item in self._items.values()), *self.remarks):

@@ -17,7 +17,7 @@ import typer
 from fog_common import config
 from fog_common.config import Document
 from fog_common.errors import ConfigError
-from fogctl.show.output import write_note
+from fogctl.show.output import write_warning
 
 if TYPE_CHECKING:
     from fog_learning.job.sections import JobFile
@@ -47,7 +47,6 @@ def validate_job(
     *,
     name: str | None = None,
     overrides: Sequence[str] | None = None,
-    seed: int | None = None,
     flat_fleet: bool = False,
 ) -> tuple[JobFile, list[str]]:
     """Apply the command line's overrides to a job file, and validate it.
@@ -67,12 +66,12 @@ def validate_job(
     from fog_learning.validation.job_reader import job_from_document
     from fog_learning.validation.job_warnings import collect_warnings
 
-    document = with_overrides(document, name, overrides, seed)
+    document = with_overrides(document, name, overrides)
     # Also reject now what the coordinator or the nodes would refuse when the job is submitted.
     job = job_from_document(document, require_startable=True)
     warnings = collect_warnings(document, job, flat_fleet)
     for text in warnings:
-        write_note(f"warning: {text}")
+        write_warning(text)
     return job, warnings
 
 

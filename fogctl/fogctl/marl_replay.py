@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 import fog_learning
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 from fog_common.wire.api.slots import PersonalisedModelInfo
 from fog_common.wire.text import printable
 from fog_learning.core.registry import plan_of
@@ -88,10 +88,8 @@ def replay_episodes(
     if animation_file is not None and isinstance(settings, UavSettings):
         flight = record_flight(settings, plan.agents, policy, seeds[0], plan.is_joint)
         title = printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}")
-        try:
+        with explain_os_error(f"--out: {animation_file} cannot be written"):
             data["animation"] = str(write_flight(flight, title, animation_file))
-        except OSError as error:
-            raise ConfigError(f"--out: {animation_file} cannot be written: {error.strerror}") from None
         rows.append(("animation", str(animation_file)))
     return data, align_columns(rows)
 

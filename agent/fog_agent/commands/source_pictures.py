@@ -11,7 +11,7 @@ from typing import Final
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 
 from fog_agent.sources.image_rows import region_box
-from fog_common.errors import ConfigError
+from fog_common.errors import explain_os_error
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.images.pixels import Region
 
@@ -52,11 +52,9 @@ def describe_picture(file: Path | BytesIO, region: Region | None, save_as: Path 
     if save_as is None:
         return text
     _draw_scale_and_region(picture, region)
-    try:
+    with explain_os_error(f"cannot write {save_as}", "choose another folder"):
         save_as.parent.mkdir(parents=True, exist_ok=True)
         picture.save(save_as, quality=90)
-    except OSError as error:
-        raise ConfigError(f"cannot write {save_as}: {error.strerror}; choose another folder") from None
     return f"{text}; saved as {save_as}"
 
 

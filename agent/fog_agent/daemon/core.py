@@ -28,7 +28,7 @@ from fog_agent.daemon.effects import (
     StoreTerm,
     TrustCas,
 )
-from fog_agent.daemon.heartbeat_timing import COALESCE_S, HeartbeatScheduler, earliest
+from fog_agent.daemon.heartbeat_timing import COALESCE_S, HeartbeatScheduler
 from fog_agent.daemon.link_monitor import AGENT_CONNECTION, LinkMonitor
 from fog_agent.daemon.link_probes import LinkProber
 from fog_agent.daemon.revoked_operators import RevokedOperatorTracker
@@ -41,6 +41,7 @@ from fog_common.bus.base import LinkStats
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.node_speed import SPEED_GAUGES, speed_facts
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.fragments import min_known_limit, payload_limit_warning
 from fog_common.wire.control.link_report import LinkKind, TransferState
 from fog_common.wire.control.logs import MAX_REFUSAL_CHARS, PRIVATE_LOG_REFUSAL, LogChunk, LogQuery

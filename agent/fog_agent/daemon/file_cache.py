@@ -17,6 +17,7 @@ from fog_agent.daemon.effects import Effect, Log, SendFileFrame, UnsealChunks
 from fog_common.files.fetch import FileFetch
 from fog_common.files.sealed_chunks import ChunkPolicy
 from fog_common.files.store import FileStore, MemoryFileStore, digest_from_name
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.serving.deployment import FileState, StoredFile
 
@@ -140,7 +141,7 @@ class FileCache:
         ]
         if self._can_start_download:
             times += [entry.next_attempt_at for entry in self._entries.values() if entry.fetch is None]
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     # -- in ----------------------------------------------------------------------------------
 

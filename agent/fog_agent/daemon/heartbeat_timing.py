@@ -6,11 +6,11 @@ retained MQTT message that says whether the node is online.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from random import Random
 from typing import Final
 
 from fog_agent.daemon.effects import Effect, Log, PublishPresence
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
 from fog_common.wire.control.messages import Presence
 
@@ -22,15 +22,6 @@ SLOW_PRESENCE_REFRESH_S: Final = 3600.0
 FIRST_CONNECT_JITTER_S: Final = 0.05
 RECONNECT_JITTER_S: Final = 2.0
 URGENT_JITTER_S: Final = 0.25
-
-
-def earliest(times: Iterable[float | None]) -> float | None:
-    """Return the earliest of the times that are not None, or None if there is none."""
-    first = None
-    for time in times:
-        if time is not None and (first is None or time < first):
-            first = time
-    return first
 
 
 class HeartbeatScheduler:

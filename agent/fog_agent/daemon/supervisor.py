@@ -14,7 +14,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.daemon.effects import AssignWorker, Effect, Exit, KillWorker, Log, StartWorker, StopWorker
-from fog_agent.daemon.heartbeat_timing import earliest
 from fog_agent.daemon.job_cleanup import JobFileCleanup
 from fog_agent.daemon.supervised_job import (
     SupervisedJob,
@@ -28,6 +27,7 @@ from fog_agent.daemon.supervised_job import (
 )
 from fog_agent.shared.policy import Policy, with_needed_files
 from fog_agent.shared.traffic_budget import DayUsage
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.serving.deployment import FileState, StoredFile
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from fog_common.errors import ConfigError, FogError
+from fog_common.errors import ConfigError, FogError, explain_os_error
 from fog_common.system.ports import HOST
 
 LOCK_FILE: Final = "demo.lock"
@@ -34,13 +34,11 @@ class EarlierDemo:
 @contextmanager
 def open_state_folder(folder: Path) -> Iterator[EarlierDemo]:
     """Create the folder if need be, and keep other demos out of it for the duration of the `with` block."""
-    try:
+    with explain_os_error(f"--state: {folder} cannot be used as a folder"):
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()) and not (folder / LOCK_FILE).exists():
             raise ConfigError(f"--state: {folder} holds other files; name a new folder, or that of an earlier demo")
         lock = (folder / LOCK_FILE).open("a")
-    except OSError as error:
-        raise ConfigError(f"--state: {folder} cannot be used as a folder: {error.strerror}") from None
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

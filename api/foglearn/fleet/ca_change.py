@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from fog_common.errors import ConfigError, Refused, Unreachable
+from fog_common.errors import ConfigError, Refused, Unreachable, explain_os_error
 from fog_common.wire.api.authority import CaStatus
 from fog_coordinator.shell import install
 from fog_coordinator.shell.config import load_config
@@ -274,13 +274,10 @@ def admin_files(folder: Path) -> list[Path]:
 @contextlib.contextmanager
 def locked(folder: Path) -> Iterator[None]:
     """Keep a second command out of the folder. Raise Refused if one is at work, or if this user may not change it."""
-    try:
+    with explain_os_error(
+        str(folder), "run this on the server, and name the folder of `fogctl broker init` with --dir"
+    ):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    except OSError as error:
-        raise ConfigError(
-            f"{folder}: {error.strerror}; run this on the server, "
-            "and name the folder of `fogctl broker init` with --dir"
-        ) from None
     try:
         if not os.access(folder, os.W_OK):
             raise Refused(f"may not write {folder}; run it with sudo")

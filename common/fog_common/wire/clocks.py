@@ -1,7 +1,8 @@
-"""Formats wall-clock times, and the skew between the clocks of two machines, for messages to the user."""
+"""Compares times, and formats wall-clock times and the skew between two clocks for messages to the user."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from fog_common.wire.text import duration_words
@@ -11,6 +12,15 @@ MAX_CLOCK_SKEW_S: Final = 60.0
 DAY_S: Final = 86_400.0
 _MINUTES_PER_DAY: Final = 1440
 _DAYS_PER_400_YEARS: Final = 146_097
+
+
+def earliest(times: Iterable[float | None]) -> float | None:
+    """Return the earliest of the times that are not None, or None if there is none."""
+    first = None
+    for time in times:
+        if time is not None and (first is None or time < first):
+            first = time
+    return first
 
 
 def format_utc(timestamp: float) -> str:

@@ -21,6 +21,7 @@ from fog_common.files.sender import ChunkSender
 from fog_common.files.store import FileStore, digest_from_name
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.files import UploadState
+from fog_common.wire.clocks import earliest
 from fog_common.wire.files.chunks import ChunkRefusalReason
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.files.uploads import FilePeer, Uploads
@@ -227,7 +228,7 @@ class StoredFiles:
 
     def next_timer(self) -> float | None:
         times = (self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer())
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def on_timer(self, now: float) -> None:
         self._scrubber.on_timer(now)

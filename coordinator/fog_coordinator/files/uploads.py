@@ -15,6 +15,7 @@ from fog_common.files.fetch import FileFetch
 from fog_common.files.sealed_chunks import ChunkPolicy
 from fog_common.files.store import FileStore
 from fog_common.wire.api.files import MAX_FILE_BYTES, UploadState
+from fog_common.wire.clocks import earliest
 from fog_common.wire.serving.deployment import StoredFile
 
 MAX_CONCURRENT_UPLOADS: Final = 8
@@ -116,7 +117,7 @@ class Uploads:
             for upload in self._uploads.values()
             for time in (upload.fetch.next_timer(), upload.last_seen_at + SESSION_TIMEOUT_S)
         )
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def on_timer(self, now: float) -> list[str]:
         """Advance the uploads, and return the digests of the files that have just been stored."""

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import ENDED_STATES, FINISHED, PAUSED, PLACED_STATES
+from fog_common.wire.clocks import earliest
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.desired_state import DesiredStateTracker
 from fog_coordinator.placement.eligible import occupied_nodes
@@ -427,4 +428,4 @@ class FleetState:
     def next_timer(self) -> float | None:
         """Return when the next reconciliation, deferred write or admission is due, or None if there is none."""
         times = (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at)
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)

@@ -23,6 +23,7 @@ from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.wire import topics
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control import heartbeat_delta
 from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, ControlCodec, min_known_limit
 from fog_common.wire.control.logs import LogChunk
@@ -224,7 +225,7 @@ class Exchange:
     def next_timer(self) -> float | None:
         """Return when `on_timer` is next due, or None if no timer is pending."""
         times = (self._core.next_timer(), self._result_intake.next_timer(), self._core.broker_users.next_timer())
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     # -- incoming ----------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.wire import topics
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.logs import LogQuery
 from fog_common.wire.control.messages import (
     Announce,
@@ -61,7 +62,7 @@ class ReadOnlyExchange(Exchange):
 
     def next_timer(self) -> float | None:
         times = (self._next_sweep_at, self._core.broker_users.next_timer())
-        return min((time for time in times if time is not None), default=None)
+        return earliest(times)
 
     def on_timer(self, now: float) -> None:
         self._link_proof.check(now)

@@ -297,6 +297,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
     `signer_of` gives the holder of the certificate that signed the request, if any. `is_repeat` is true if a client has
     resent a change that was already made.
     """
+    signer = core.callers.signer_of(user, request_id)
     match request:
         case Ping():
             return ping(core, now, user)
@@ -338,20 +339,19 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
                 core, now, user, require_job(core, request.job), require_node(core, request.node), request
             )
         case ReadAgentLog():
-            signer = core.callers.signer_of(user, request_id)
             return agent_log(core, now, user, signer, require_node(core, request.node), request)
         case ReadContents():
             return announced_contents(core.node_table, request.name)
         case ReadDataStats():
             node = require_node(core, request.node)
-            if obstacle := core.ca_change.query_obstacle(node, core.callers.signer_of(user, request_id)):
+            if obstacle := core.ca_change.query_obstacle(node, signer):
                 return RelayedStats(absent=f"it {obstacle}")
             return core.relay.fetch_stats(now, user, node, request.ask)
         case RelayExamples():
             if not core.disk_status.writable:  # the audit log could not record it
                 raise Refused(f"examples and events are not passed on: {core.disk_status.problem}")
             node = require_node(core, request.node)
-            if obstacle := core.ca_change.query_obstacle(node, core.callers.signer_of(user, request_id)):
+            if obstacle := core.ca_change.query_obstacle(node, signer):
                 return RelayedExamples(absent=f"it {obstacle}")
             return core.relay.fetch_examples(now, user, node, request.order)
         case ReadRecordings() | ChangeRecording():
@@ -359,14 +359,10 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case FetchResult():
             return job_result(core, now, require_job(core, request.job), request.round)
         case OpenFile():
-            return core.files.open(
-                FilePeer(user, request.session), request.digest, core.callers.signer_of(user, request_id)
-            )
+            return core.files.open(FilePeer(user, request.session), request.digest, signer)
         case PutFile():
             file = StoredFile(request.digest, request.size_bytes)
-            return core.files.receive(
-                now, FilePeer(user, request.session), file, core.callers.signer_of(user, request_id)
-            )
+            return core.files.receive(now, FilePeer(user, request.session), file, signer)
         case ReadUpload():
             return core.files.upload_state(now, FilePeer(user, request.session), request.digest)
         case ListModels():
@@ -386,7 +382,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case RemoveModel():
             return models.remove(core, user, request.model)
         case OpenInference():
-            return core.ingress.open_route(now, user, request, core.callers.signer_of(user, request_id))
+            return core.ingress.open_route(now, user, request, signer)
         case ListNodes():
             return node_list(core, now)
         case ReadTop():  # the overview that `fogctl top` shows
@@ -434,7 +430,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             on_disk = core.lost_disks.on_disk_of(now, request.node)
             return NodeRemoved(node=request.node, admitted=may_join, on_disk=on_disk)
         case EnrolNodes():
-            return node_commands.enrol(core, now, core.callers.signer_of(user, request_id), request)
+            return node_commands.enrol(core, now, signer, request)
         case RevokeNode():
             return node_commands.revoke_node(core, now, user, request.node)
         case ListOperators():

@@ -19,6 +19,7 @@ from fog_common.transfer.blobs import LargeBlobSpace, MemoryBlobs
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, MessageArrived, PublishFrame, ReceivedMessage, TransferLimits
 from fog_common.wire import topics
+from fog_common.wire.clocks import earliest
 
 
 @dataclass(slots=True)
@@ -154,8 +155,7 @@ class ResultIntake:
         return received
 
     def next_timer(self) -> float | None:
-        times = [time for inbox in self._inboxes.values() if (time := inbox.endpoint.next_timer()) is not None]
-        return min(times, default=None)
+        return earliest(inbox.endpoint.next_timer() for inbox in self._inboxes.values())
 
     def forget(self, job: str) -> None:
         """Drop the inbox of a job."""

@@ -27,7 +27,7 @@ from fog_common.cli.conversions import LightCommand
 from fog_common.cli.extras import require_extra
 from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.version import version
-from fog_common.errors import ConfigError, Refused
+from fog_common.errors import ConfigError, Refused, explain_os_error
 from fog_common.ids import validate_id
 from fog_common.system.inbox import stop_on_signals
 from fog_common.system.logs import log_to_stderr
@@ -349,13 +349,9 @@ def _check_and_count_rows(config: CoordinatorConfig, folder: Path) -> dict[str, 
 
 def _lock_folder(folder: Path) -> Any:
     """Lock the folder against a second coordinator. The lock lasts while the returned file is open."""
-    try:
+    with explain_os_error(f"state_dir: cannot use {folder}", "choose a folder that this user may write"):
         folder.mkdir(parents=True, exist_ok=True, mode=0o750)
         lock = open(folder / "coordinator.lock", "a+")  # noqa: SIM115 - held while the service runs
-    except OSError as error:
-        raise ConfigError(
-            f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
-        ) from None
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -22,7 +22,7 @@ from blake3 import blake3
 
 from fog_common.buffers import map_file
 from fog_common.compat.formats import FORMAT, FormatError, check_json_format
-from fog_common.errors import ConfigError
+from fog_common.errors import explain_os_error
 from fog_common.files.folder import FolderFileStore
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_coordinator.state.jobs.job_table import JobTable
@@ -37,12 +37,8 @@ class ResultFolder:
         """Create `folder`, which lies directly in the state folder. Raise ConfigError if that fails."""
         self.folder = folder
         self._files = FolderFileStore.in_state_dir(folder.parent)
-        try:
+        with explain_os_error(f"state_dir: cannot use {folder}", "choose a folder that this user may write"):
             folder.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise ConfigError(
-                f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
-            ) from None
 
     def save(
         self, job: str, weights: bytes | memoryview | None, metadata: dict[str, Any], stored_digest: str = ""

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from fog_common.errors import ConfigError, FogError
+from fog_common.errors import ConfigError, FogError, explain_os_error
 from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, AlarmList, Verdict
 from fog_common.wire.api.requests import (
     AcknowledgeAlarms,
@@ -91,8 +91,7 @@ def show(
 @command(app, "ack")
 def acknowledge(session: Session, numbers: Numbers) -> None:
     """Acknowledge alarms, so that others know that you have seen them. They stay open."""
-    with session.client() as client:
-        reply = client.ask(AcknowledgeAlarms(tuple(numbers)))
+    reply = session.ask(AcknowledgeAlarms(tuple(numbers)))
     session.out.result(reply, alarm_lines(reply.alarms, reply.now))
 
 
@@ -148,16 +147,14 @@ def silence(
     if end == bool(duration):
         raise ConfigError("give either --for TIME, such as 2h, or --end")
     duration_s = 0.0 if end else parse_duration_s(duration, max_s=MAX_SILENCE_S)
-    with session.client() as client:
-        reply = client.ask(SilenceAlarms(duration_s, machine, site, note))
+    reply = session.ask(SilenceAlarms(duration_s, machine, site, note))
     session.out.result(reply, silence_lines(reply.silences, reply.now) or ["Nothing is silenced."])
 
 
 @command(app, "machines")
 def machines(session: Session, machine: MachineName = "") -> None:
     """Show the state, score and settings of each machine."""
-    with session.client() as client:
-        reply = client.ask(ListMachines(machine))
+    reply = session.ask(ListMachines(machine))
     lines = machine_lines(reply.machines) if reply.machines else [NO_MACHINES]
     session.out.result(reply, [*lines, *silence_lines(reply.silences, reply.now)])
 
@@ -227,10 +224,8 @@ def _write_photos(evidence: Evidence, folder: Path, number: int) -> list[str]:
     lines = []
     for index, photo in enumerate(evidence.photos, 1):
         file = folder / f"alarm-{number}-{index}.jpg"
-        try:
+        with explain_os_error(f"--out: {file} cannot be written"):
             folder.mkdir(parents=True, exist_ok=True)
             file.write_bytes(photo.jpeg)
-        except OSError as error:
-            raise ConfigError(f"--out: {file} cannot be written: {error.strerror}") from None
         lines.append(f"wrote {file}{f' ({photo.caption})' if photo.caption else ''}")
     return lines

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 from fog_common.ids import CLOUD_SITE, TIERS, validate_id
 from fog_common.wire.api.access_control import OPERATOR_ROLES
 from fog_common.wire.api.requests import ReadRevocationList
@@ -193,11 +193,9 @@ def crl(
     if (folder := CaFolder(out.parent)).is_changing:
         # The broker needs a list of each CA, but the coordinator knows the new one only after its restart.
         pem = folder.new.revocation_list(revoked_serials(pem))
-    try:
+    with explain_os_error(f"cannot write {out}"):
         write_text_atomically(out, pem, secret=False)
         out.chmod(0o644)
-    except OSError as error:
-        raise ConfigError(f"cannot write {out}: {error.strerror}") from None
     lines = [
         (
             f"{out}: certificates of {', '.join(reply.nodes) or 'nobody'}; "

@@ -9,7 +9,6 @@ and uploaded with the job.
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, Final
@@ -28,7 +27,7 @@ from fogctl.jobfile import NameOption, SetOption, read_job_spec
 from fogctl.removals import model_digest, remove_jobs, removed_job_text
 from fogctl.selection import is_one_name
 from fogctl.session import Session, argument, command, option, switch
-from fogctl.show.output import error_bar_rows, format_named_metrics, rounds_text, write_line, write_note
+from fogctl.show.output import error_bar_rows, format_named_metrics, rounds_text, write_line, write_warning
 from fogctl.show.servers import example_request_lines, server_lines
 from fogctl.show.source_states import event_lines
 from foglearn.job_polling import brief_status, require_finished, training_status, wait_until_ended, wait_until_serving
@@ -93,7 +92,7 @@ def submit(
             key=key,
             unsigned=unsigned,
             log=session.out.note,
-            warn=lambda text: write_note(f"warning: {text}"),
+            warn=write_warning,
         )
         remark = " (submitted before, with this token)" if reply.repeated else ""
         if not remark and reply.job != spec["name"]:
@@ -186,7 +185,7 @@ def cancel(
                 {"job": job, "state": state, "why": "", "digest": ""}, [f"{job}: ended on the nodes that had it"]
             )
             return
-        if current.state not in ENDED_STATES and not yes and not session.out.json and sys.stdin.isatty():
+        if current.state not in ENDED_STATES and not yes and session.out.can_ask:
             if current.serving:
                 prompt = f"{job}: {current.line}. Cancel it?"
             else:
@@ -195,15 +194,13 @@ def cancel(
             typer.confirm(prompt, abort=True, err=True)
         client.ask(CancelJob(job, keep=not discard))
         final_status = wait_until_ended(client, job)
+    data = {"job": job, "state": final_status.state, "why": final_status.why, "digest": ""}
     if final_status.state not in ENDED_STATES:
         advice = (
             "it ends once it has delivered its model; "
             f"`fogctl job cancel {job} --discard` ends it now, without the model"
         )
-        session.out.result(
-            {"job": job, "state": final_status.state, "why": final_status.why, "digest": ""},
-            [f"{job}: {final_status.line}", advice],
-        )
+        session.out.result(data, [f"{job}: {final_status.line}", advice])
         return
     if final_status.digest:
         version_text = f" as {final_status.version}" if final_status.version else ""
@@ -212,10 +209,7 @@ def cancel(
         model_text = "the registry keeps its model"
     else:
         model_text = "it has no model"
-    session.out.result(
-        {"job": job, "state": final_status.state, "why": final_status.why, "digest": final_status.digest},
-        [f"{job}: {final_status.line}; {model_text}"],
-    )
+    session.out.result(data | {"digest": final_status.digest}, [f"{job}: {final_status.line}; {model_text}"])
 
 
 @command(app, "pause")
@@ -275,7 +269,7 @@ def remove(
     with session.client() as client:
         current = brief_status(client, job)
         digest = model_digest(current)
-        if digest and not yes and not session.out.json and sys.stdin.isatty():
+        if digest and not yes and session.out.can_ask:
             model = f", and keep only {current.version} in the registry" if current.version else " and its model"
             yes = typer.confirm(
                 f"{job} has a model of {current.round} rounds. Delete the job{model}?", abort=True, err=True
@@ -349,7 +343,7 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
     session.out.result(status, [heading, *server_lines(serving, "  ")])
     if not session.out.json:
         for warning in status.warnings:
-            write_note(f"warning: {warning}")
+            write_warning(warning)
         # A job that reads its own sources needs no requests.
         for line in event_lines(serving) or example_request_lines(serving):
             write_line(line)  # not wrapped, so that it can be copied

@@ -19,7 +19,7 @@ from fog_common.wire.api.requests import ReadLoops, StopLoop
 from fog_common.wire.api.retraining import LoopStatus
 from fogctl.commands.key import KeyOption
 from fogctl.session import Session, argument, command, option, switch
-from fogctl.show.output import format_table, format_timestamp, write_note
+from fogctl.show.output import format_table, format_timestamp, write_warning
 from fogctl.stopping import interrupt_on_signals
 
 app = typer.Typer(
@@ -45,14 +45,11 @@ def start(
     session.allow_plugin_methods()
     changes = dict(config.parse_assignment(text, "--set") for text in sets or ())
 
-    def warn(text: str) -> None:
-        write_note(f"warning: {text}")
-
     if names_model(model):
         with session.client() as client:
-            reply = start_loop_of(client, model, changes, option="--set", key=key, unsigned=unsigned, log=warn)
+            reply = start_loop_of(client, model, changes, option="--set", key=key, unsigned=unsigned, log=write_warning)
     else:
-        loop = read_loop(with_changes(read_document(Path(model)), changes, "--set"), warn)
+        loop = read_loop(with_changes(read_document(Path(model)), changes, "--set"), write_warning)
         with session.client() as client:
             reply = submit_loop(client, loop, key, unsigned, session.out.note)
     next_command = f"fogctl label {reply.model}" if reply.labels_needed else "fogctl status"

@@ -113,15 +113,15 @@ def _describe_plan_keys(plan: Any) -> list[dict[str, str]]:
         {
             "key": field.name,
             "type": describe_type(field.type),
-            "default": _default_text(field),
+            "default": default_text(field, "(needed)"),
             "about": descriptions.get(field.name, ""),
         }
         for field in msgspec.structs.fields(plan)
     ]
 
 
-def _default_text(field: msgspec.structs.FieldInfo) -> str:
+def default_text(field: msgspec.structs.FieldInfo, if_required: str) -> str:
     if field.required:
-        return "(needed)"
+        return if_required
     default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
     return format_literal(default)

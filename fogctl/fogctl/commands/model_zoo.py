@@ -8,20 +8,22 @@ models and `init` need torch.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import typer
 
 from fog_common import config
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
+from fogctl.commands.methods import default_text
 from fogctl.jobfile import add_working_directory_to_path
 from fogctl.session import Session, argument, command, option
-from fogctl.show.output import format_bytes, format_literal
+from fogctl.show.output import format_bytes
 
 if TYPE_CHECKING:
     from fog_learning.models import BlockFacts, ModelSpec
 
+BLOCK_FACTS: Final = ("name", "output_shape", "parameters", "parameter_bytes", "flops", "activation_bytes")
 app = typer.Typer(help="List and describe the built-in kinds of model. For trained models, see `fogctl model`.")
 
 
@@ -109,15 +111,7 @@ def show(
         "parameter_bytes": parameter_bytes,
         "flops": flops,
         "blocks": [
-            {
-                "name": block.name,
-                "output_shape": block.output_shape,
-                "parameters": block.parameters,
-                "parameter_bytes": block.parameter_bytes,
-                "flops": block.flops,
-                "activation_bytes": block.activation_bytes,
-                "no_cut": no_cut_reasons.get(block.name, ""),
-            }
+            {key: getattr(block, key) for key in BLOCK_FACTS} | {"no_cut": no_cut_reasons.get(block.name, "")}
             for block in blocks
         ],
     }
@@ -164,11 +158,8 @@ def init(
         raise ConfigError(f"creating the initial weights needs torch here: {error}") from None
     backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
     content = encode_full_model(backend.initial_arrays(), backend.untrained_tensors, backend.models.frozen_names())
-    try:
-        with to.expanduser().open("xb") as stream:
-            stream.write(content)
-    except OSError as error:
-        raise ConfigError(f"cannot write {to}: {error.strerror}") from None
+    with explain_os_error(f"cannot write {to}"), to.expanduser().open("xb") as stream:
+        stream.write(content)
     line = f"wrote {to} ({format_bytes(len(content))}); put it on every node of the job, and name it in model.weights"
     session.out.result({"file": str(to), "size_bytes": len(content)}, [line])
 
@@ -211,17 +202,10 @@ def _parse_settings(pairs: list[str]) -> dict[str, Any]:
 
 def _parameter_defaults_text(struct_type: Any) -> str:
     return " ".join(
-        f"{field.name}={_default_text(field)}"
+        f"{field.name}={default_text(field, '(required)')}"
         for field in msgspec.structs.fields(struct_type)
         if field.name != "base"  # describes pretrained weights, and is filled in when the job is submitted
     )
-
-
-def _default_text(field: msgspec.structs.FieldInfo) -> str:
-    if field.required:
-        return "(required)"
-    default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
-    return format_literal(default)
 
 
 def _format_shape(shape: tuple[int, ...]) -> str:

@@ -147,7 +147,7 @@ def drain(
             return reply, f"draining{moving_text}; `fogctl node show {name}` says what it waits for"
 
         if is_one_name(names) and not conditions and not dry_run:
-            _run_for_one(session, names[0], drain_node)
+            _run_for_names(session, names, drain_node)
             return
         known_nodes = client.ask(ListNodes()).nodes
         batch = node_batches.plan_drain(session.out, names, conditions or (), known_nodes, undo)
@@ -198,7 +198,7 @@ def set_(
             return _set_node(session, client, replace(settings, node=name))
 
         if is_one_name(names) and not conditions and not dry_run:
-            _run_for_one(session, names[0], set_node)
+            _run_for_names(session, names, set_node)
             return
         batch = node_batches.plan_set(session.out, client, names, conditions or (), settings)
         if dry_run:
@@ -295,14 +295,10 @@ def _lost_text(on_disk: Sequence[str]) -> str:
     return f". Gone with its disk: {'; '.join(on_disk)}" if on_disk else ""
 
 
-def _run_for_one(session: Session, name: str, action: Action) -> None:
-    reply, text = action(name)
-    session.out.result(reply, [f"{name}: {text}"])
-
-
 def _run_for_names(session: Session, names: Sequence[str], action: Action) -> None:
     if len(names) == 1:
-        _run_for_one(session, names[0], action)
+        reply, text = action(names[0])
+        session.out.result(reply, [f"{names[0]}: {text}"])
         return
     batch = Batch(session.out, "node", by_selector=False)
     for name in names:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import SubmitJob
 from fogctl.session import Session, argument, command, option, switch
@@ -113,13 +113,9 @@ def run(
     }
     command_line = " ".join(["fogctl paper run", *names, *(flag for flag, is_set in flags.items() if is_set)])
     folder = out or cache_folder("paper")
-    try:
+    with explain_os_error(f"results cannot be kept in {folder}", "name another folder with --out"):
         # A stored run is reused only while these data files and this source code are unchanged.
         store = RunStore(folder / ".runs", data_paths(settings.env), package_folders((*PACKAGES, "fog_lab")))
-    except OSError as error:
-        raise ConfigError(
-            f"results cannot be kept in {folder}: {error.strerror}; name another folder with --out"
-        ) from None
     reports: list[dict[str, Any]] = []
     with interrupt_on_signals(), closing(RunPool(parallel)) if parallel > 1 else nullcontext() as pool:
         settings = replace(settings, runner=Runner(store, pool, fresh))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import sys
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -130,7 +129,7 @@ def delete(
         if not yes:
             found = ask_recorders(client, ReadRecordings(_new_token(), name, **selection))
             nodes = format_list([node.node for node in found.nodes])
-            if session.out.json or not sys.stdin.isatty():
+            if not session.out.can_ask:
                 raise Refused(f"this deletes {subject} from {nodes} for good; add --yes")
             typer.confirm(f"Delete {subject} from {nodes} for good?", abort=True, err=True)
         report = ask_recorders(client, request)

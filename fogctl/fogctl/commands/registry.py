@@ -5,7 +5,6 @@ The options --trained-on, --scale and --model supply what results of format vers
 
 from __future__ import annotations
 
-import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_args
@@ -314,7 +313,7 @@ def remove_(
         remove_versions(session, models, keep, older_than, dry_run, yes)
         return
     (model,) = models
-    if not yes and not session.out.json and sys.stdin.isatty():
+    if not yes and session.out.can_ask:
         typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
     reply = session.ask(RemoveModel(model))
     session.out.result(reply, [f"{reply.model} is removed"])

@@ -18,7 +18,7 @@ from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, Rollou
 from fogctl.completion import job_names
 from fogctl.session import Session, argument, option, switch
 from fogctl.show.layout import wrap_line
-from fogctl.show.output import Output, format_table, screen_width, write_note
+from fogctl.show.output import Output, format_table, screen_width, write_warning
 from foglearn import job_polling
 
 if TYPE_CHECKING:
@@ -132,13 +132,9 @@ def rollout(
                 policy.setdefault("min_agreement", (current or DEFAULT_POLICY).min_agreement)
             status = roll_out(client, StartRollout(status.job, model, policy), session.out.note, at_most)
             if status.note:
-                write_note(f"warning: {status.note}")
-        elif promote:
-            status = client.ask(ControlRollout(status.job, "promote"))
-        elif abort:
-            status = client.ask(ControlRollout(status.job, "abort"))
-        elif rollback:
-            status = client.ask(ControlRollout(status.job, "rollback"))
+                write_warning(status.note)
+        elif is_steering:
+            status = client.ask(ControlRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))
         if wait is None:
             wait = action_count > 0 or at_most is not None
         if wait:

@@ -17,7 +17,7 @@ from fogctl.commands.jobs import stop as stop_job
 from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
 from fogctl.session import Session, argument, option, switch
-from fogctl.show.output import write_note, write_wrapped
+from fogctl.show.output import write_note, write_warning, write_wrapped
 from foglearn.job_polling import RequestClient, brief_status
 from foglearn.serving_jobs import find_serving_job
 
@@ -120,7 +120,7 @@ def serve(
             reply = start_serving(client, spec, session.out.note, at_most)
         except Refused as refusal:
             proposal = re.search(PROPOSED_CHAIN.partition(",")[0].format(nodes=r"(\S+)", cut=r"(\S+)"), str(refusal))
-            if proposal is None or session.out.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
+            if proposal is None or not (session.out.can_ask and sys.stderr.isatty()):
                 raise
             write_note(str(refusal)[: proposal.start()].strip())
             question = f"Serve it that way, with --node {proposal[1]} --cut {proposal[2]}?"
@@ -129,7 +129,7 @@ def serve(
             spec["method"]["cut"] = proposal[2]
             reply = start_serving(client, spec, session.out.note, at_most)
         if reply.note:
-            write_note(f"warning: {reply.note}")
+            write_warning(reply.note)
         show_serving_progress(session, client, reply.job, at_most)
         if not session.out.json and (serving := brief_status(client, reply.job).serving) is not None:
             write_wrapped(_next_step(client, serving))

@@ -37,7 +37,7 @@ from fogctl.show.output import (
     format_metric_value,
     format_table,
     metric_label,
-    write_note,
+    write_warning,
 )
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_json, radio_lines
@@ -174,7 +174,7 @@ def sim(
             session.out.note(f"note: {note}")
         all_warnings = dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
         for warning in WarningDeduplicator().new_in_lines(all_warnings):
-            write_note(f"warning: {warning}")
+            write_warning(warning)
         problems = [
             f"problem with seed {seed + k}: {text}"
             for k, result in enumerate(results)
@@ -272,7 +272,7 @@ def _simulate(
             for note in notes.new_in_lines(note_lines(entry.job)):
                 output.note(f"note: {note}")
             for warning in warnings.new_in_lines(warning_lines(entry.job)):
-                write_note(f"warning: {warning}")
+                write_warning(warning)
         texts = [f"round {closed_rounds} of {rounds}"]
         if not setting.local:
             texts.append(f"{format_duration(simulation.kernel.now)} simulated")
@@ -289,7 +289,7 @@ def _simulate(
     )
     on_progress(simulation, status.round, status.rounds, ended=True)
     for warning in warnings.new_in_status(status) if output else ():  # those about the result
-        write_note(f"warning: {warning}")
+        write_warning(warning)
     on_finished(simulation)
     summarise = _local_result if setting.local else _simulated_result
     result = summarise(setting, simulation, status, real_s, details)

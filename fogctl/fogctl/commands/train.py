@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from fog_common import config
-from fog_common.errors import ConfigError, Unreachable
+from fog_common.errors import ConfigError, Unreachable, explain_os_error
 from fog_common.ids import is_id
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.text import path_argument
 from fogctl.commands.jobs import AtMostOption, DetailsOption, follow_to_end
 from fogctl.commands.recordings import OnOption
 from fogctl.jobfile import SetOption, parse_overrides, read_job_spec, validate_job
+from fogctl.selection import parse_node_selector
 from fogctl.session import Session, argument, option
-from fogctl.show.output import write_line, write_note
+from fogctl.show.output import write_line, write_note, write_warning
 
 if TYPE_CHECKING:
-    from fog_learning.job.sections import NodeSelector
     from foglearn.client import Client
     from foglearn.training import Answer, ChosenJob, Question
 
@@ -72,7 +72,7 @@ def train(
     is_here = find_local_path(data) is not None
     is_name = is_id(data)
     if is_name and (on or session.names_fleet or not (is_here or data in BUILT_IN_LABELS)):
-        select = _selector(on)
+        select = parse_node_selector(on or ())
         try:
             with session.client() as client:
                 if not is_here or on or fleet_has_dataset(client, data):
@@ -99,20 +99,12 @@ def train(
         _train_here(session, data, _explained_spec(session, chosen), details)
 
 
-def _selector(selectors: list[str] | None) -> NodeSelector:
-    from fog_learning.job.sections import NodeSelector
-    from fogctl.serving_job import with_node_selection
-
-    document = with_node_selection(config.Document({}, ""), selectors or (), section="select")
-    return document.to(dict[str, NodeSelector]).get("select", NodeSelector())
-
-
 def _settle(session: Session, choose: Callable[..., ChosenJob], label: str, task: str) -> ChosenJob:
     """Choose the job. An open question is asked on a terminal, and is an error elsewhere."""
     from foglearn.training import question_error
 
     while (chosen := choose(label=label, task=task)).question is not None:
-        if session.out.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
+        if not (session.out.can_ask and sys.stderr.isatty()):
             raise question_error(chosen.question)
         answer = _ask(chosen.question)
         label, task = answer.label, answer.task or task
@@ -137,7 +129,7 @@ def _explain(session: Session, chosen: ChosenJob, will_train: bool) -> None:
         session.out.note(reason)
     for warning in chosen.warnings:
         if not (will_train and warning.startswith(ROUGH_THRESHOLD)):  # the finished job warns with exact figures
-            write_note(f"warning: {warning}")
+            write_warning(warning)
 
 
 def _checked_spec(chosen: ChosenJob) -> dict[str, Any]:
@@ -160,10 +152,8 @@ def _explained_spec(session: Session, chosen: ChosenJob) -> dict[str, Any]:
 def _write_job(session: Session, chosen: ChosenJob, file: Path, next_command: str) -> None:
     _checked_spec(chosen)
     _explain(session, chosen, will_train=False)
-    try:
+    with explain_os_error(f"--out: {file} cannot be written"):
         file.write_text(f"# `fogctl docs job-file` lists all keys.\n{chosen.yaml}", encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"--out: {file} cannot be written: {error.strerror}") from None
     lines = [f"The job is in {file}.", f"Next: `{next_command}`"]
     session.out.result({**reply_to_json(chosen), "file": str(file)}, lines, wrap=False)
 
@@ -178,7 +168,7 @@ def _train_on_fleet(session: Session, client: Client, chosen: ChosenJob, at_most
             session.out.note(text)
 
     spec = _explained_spec(session, chosen)
-    reply = submission.submit(client, spec, log=log, warn=lambda text: write_note(f"warning: {text}"))
+    reply = submission.submit(client, spec, log=log, warn=write_warning)
     if reply.job != spec["name"]:
         session.out.note(f"This job is called {reply.job}, and gives the next version of the model {spec['name']}.")
     follow_to_end(session, client, reply.job, at_most, details=details)
@@ -213,7 +203,7 @@ def _train_here(session: Session, data: str, spec: dict[str, Any], details: bool
     for note in status.notes or ():
         session.out.note(f"note: {note}")
     for warning in status.warnings:
-        write_note(f"warning: {warning}")
+        write_warning(warning)
     has_brief_form = status.report and not details
     lines = brief_result_lines(status) if has_brief_form else result_lines(status, model_quality_rows(status, details))
     saved = f"The model is in {file}{', in place of the earlier one' if replaces_model else ''}."

@@ -56,8 +56,7 @@ def watch(
         _list_watches(session)
         return
     if stop:
-        with session.client() as client:
-            status = client.ask(StopWatch(name or source))
+        status = session.ask(StopWatch(name or source))
         session.out.result(status, _watch_lines(status))
         return
 
@@ -104,8 +103,7 @@ def watch(
 
 
 def _list_watches(session: Session) -> None:
-    with session.client() as client:
-        reply = client.ask(ListWatches())
+    reply = session.ask(ListWatches())
     lines = [line for each in reply.watches for line in _watch_lines(each)]
     session.out.result(reply, lines or ["There is no watch; `fogctl watch SOURCE` begins one."])
 

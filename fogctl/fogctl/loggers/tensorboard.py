@@ -12,7 +12,7 @@ from pathlib import Path
 from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 from tensorboard.summary import Writer
 
-from fog_common.errors import ConfigError
+from fog_common.errors import explain_os_error
 from fog_common.wire.api.jobs import JobStatus
 from fogctl.loggers.base import RoundLogger, Scalar, run_name
 
@@ -22,7 +22,7 @@ class TensorBoardLogger(RoundLogger):
 
     def __init__(self, logdir: Path, status: JobStatus) -> None:
         folder = logdir / run_name(status)
-        try:
+        with explain_os_error(f"--tensorboard {logdir}", "name a folder that you may write to"):
             folder.mkdir(parents=True, exist_ok=True)
             steps = [
                 event.step
@@ -30,10 +30,6 @@ class TensorBoardLogger(RoundLogger):
                 for event in EventFileLoader(str(file)).Load()
             ]
             self._writer = Writer(str(folder))
-        except OSError as error:
-            raise ConfigError(
-                f"--tensorboard {logdir}: {error.strerror}; name a folder that you may write to"
-            ) from None
         super().__init__(str(folder), max(steps, default=0))
 
     def write(self, scalars: Sequence[Scalar]) -> None:

@@ -45,6 +45,11 @@ class Output:
         """Whether stdout is a terminal, on which progress may be refreshed."""
         return not self.json and sys.stdout.isatty()
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether a person is at the terminal, who can answer a question."""
+        return not self.json and sys.stdin.isatty()
+
     def result(self, data: Any, lines: Iterable[str] = (), wrap: bool = True) -> None:
         """Print the command's result: `data` with --json, and otherwise `lines`.
 
@@ -243,6 +248,11 @@ def write_passing_line(line: str) -> None:
         _passing_line[:] = [line] if line else []
         sys.stderr.write(f"\r\x1b[K{printable(line, len(line))[: shutil.get_terminal_size().columns - 1]}")
         sys.stderr.flush()
+
+
+def write_warning(text: str) -> None:
+    """Print a warning to standard error, also with --json."""
+    write_note(f"warning: {text}")
 
 
 def write_note(line: str) -> None:

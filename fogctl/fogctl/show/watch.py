@@ -36,7 +36,7 @@ from fogctl.show.output import (
     metric_label,
     safe_rich_text,
     write_line,
-    write_note,
+    write_warning,
 )
 from fogctl.show.report import report_lines
 from fogctl.show.row_movement import movement_summary_rows
@@ -129,7 +129,7 @@ class JobProgressView:
         for note in self._notes.new_in_status(status):
             self.out.note(f"note: {note}")
         for warning in self._warnings.new_in_status(status):
-            write_note(f"warning: {warning}")
+            write_warning(warning)
         if self.out.json:
             return
         if self._live is not None:

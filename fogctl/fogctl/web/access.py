@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common import config
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
@@ -64,11 +64,8 @@ class AccessControl:
 
 def read_token(file: Path) -> str:
     """Read the token from a file. Raises ConfigError, without quoting the contents, unless it is one long word."""
-    try:
-        with file.open("rb") as stream:
-            token = config.decode_text(stream.read(4096), f"--token-file {file}").strip()
-    except OSError as error:
-        raise ConfigError(f"--token-file {file}: {error.strerror}") from None
+    with explain_os_error(f"--token-file {file}"), file.open("rb") as stream:
+        token = config.decode_text(stream.read(4096), f"--token-file {file}").strip()
     if not re.fullmatch(r"[!-~]{16,512}", token):
         raise ConfigError(
             f"--token-file {file}: expected one word of 16 to 512 ASCII characters; `openssl rand -hex 32` makes one"

@@ -15,7 +15,7 @@ from typing import Self
 
 import uvicorn
 
-from fog_common.errors import ConfigError, FogError
+from fog_common.errors import ConfigError, FogError, explain_os_error
 from fogctl.web.access import AccessControl, certificate_names, read_token
 from fogctl.web.app import WebApp
 from fogctl.web.gateway import Gateway
@@ -88,16 +88,13 @@ class WebServer:
                 f"--tls-key {listen_options.tls_key}: "
                 f"expected the PEM key of {listen_options.tls_cert} ({error.strerror})"
             ) from None
-        try:
+        with explain_os_error(
+            f"cannot listen on {listen_options.host}:{listen_options.port}", "choose another --port or --host"
+        ):
             self._socket = socket.create_server(
                 (listen_options.host, listen_options.port),
                 family=socket.AF_INET6 if ":" in listen_options.host else socket.AF_INET,
             )
-        except OSError as error:
-            raise ConfigError(
-                f"cannot listen on {listen_options.host}:{listen_options.port}: {error.strerror}; "
-                "choose another --port or --host"
-            ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
         # The URL needs a name that the certificate covers, and that is not a wildcard.
         if listen_options.host in host_names:

@@ -13,7 +13,7 @@ from pathlib import Path
 from fog_agent.daemon.recording.datasets import find_recorded_datasets
 from fog_agent.daemon.recording.store import RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, explain_os_error
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import FolderLedgerStore
 from fog_common.wire.security.privacy import PrivacyLedgerState
@@ -80,14 +80,10 @@ def create(config: AgentConfig, names: Sequence[str]) -> None:
                 f"--create: {name} has no budget; add `policy: {{privacy_budgets: {{{name}: {{epsilon: "
                 "8}}}` to the configuration first"
             )
-        try:
+        with explain_os_error(f"cannot write {ledgers.path(name)}", "run this as root, or as the agent's user"):
             state_folder.mkdir(parents=True, exist_ok=True, mode=0o750)
             with ledgers.locked():
                 ledgers.create(name)
             if os.geteuid() == 0:
                 for path in (ledgers.folder, ledgers.path(name)):
                     os.chown(path, state_folder.stat().st_uid, state_folder.stat().st_gid, follow_symlinks=False)
-        except OSError as error:
-            raise ConfigError(
-                f"cannot write {ledgers.path(name)}: {error.strerror}; run this as root, or as the agent's user"
-            ) from None

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.effects import PublishPresence, SendControl, SendFileFrame, StartWorker, UnsealChunks
-from fog_agent.daemon.heartbeat_timing import earliest
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import Date, MonthLimits
@@ -20,6 +19,7 @@ from fog_common.files.sealed_chunks import ChunkOpener, ChunkSealer, open_spool
 from fog_common.files.sender import ChunkSender
 from fog_common.files.store import MemoryFileStore
 from fog_common.identity.authority import CertificateAuthority
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.link_report import DOWNLOADED_COUNTER
 from fog_common.wire.control.messages import Heartbeat, Presence, WorkerState
 from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state, next_heartbeat
