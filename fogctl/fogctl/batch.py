@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
 from fog_common.wire.api.json_form import reply_to_json
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_count, format_list
 from fogctl.show.output import Output
 
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
@@ -135,7 +135,7 @@ class Batch:
             self._out.result(None, [item.line for item in items])
 
     def _count_text(self, count: int) -> str:
-        return f"{count} {self._noun}{'' if count == 1 else 's'}"
+        return format_count(count, self._noun)
 
     def _data(self) -> dict[str, Any]:
         return {"items": msgspec.to_builtins(list(self._items.values()))}

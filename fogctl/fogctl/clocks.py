@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.clocks import DAY_S, MAX_CLOCK_SKEW_S, format_clock_skew, format_utc
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_count, format_list
 
 NTP_HINT: Final = "(`sudo timedatectl set-ntp true`)"
 MAX_NODES_NAMED: Final = 3
@@ -85,4 +85,4 @@ def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
 
 
 def _node_count_text(count: int) -> str:
-    return f"{count} node{'' if count == 1 else 's'}"
+    return format_count(count, "node")

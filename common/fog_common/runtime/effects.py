@@ -19,9 +19,9 @@ from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.personalised_models import MissingModelReason
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     CheckpointLabel,
+    FleetItemsBy,
+    ItemsBy,
     ShortStr,
     SlotNumber,
     Task,
@@ -158,14 +158,14 @@ class Result(Struct, frozen=True, tag="Result"):
     job: ShortStr
     task: Task
     metrics: Metrics = field(name="numbers")
-    refs: Annotated[dict[ShortStr, Blob], Meta(max_length=MAX_ITEMS)]
+    refs: ItemsBy[ShortStr, Blob]
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=1 << 20)] = ()
     """The completed rounds that the coordinator has not acknowledged."""
     reason: Text = field(default="", name="why")
     """Why the job failed. It is empty if the job succeeded."""
-    personalised_models: (
-        Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType
-    ) = field(default=UNSET, name="own")
+    personalised_models: FleetItemsBy[SlotNumber, Blob | MissingModelReason] | UnsetType = field(
+        default=UNSET, name="own"
+    )
     """For each slot, its personalised model, which also travels with the message, or the reason why it is missing.
     """
 

@@ -44,9 +44,9 @@ refers to a design record in docs/design/adr.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import Any, Final, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 
 from fog_common.compat.backports import Self
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
@@ -58,12 +58,12 @@ from fog_common.wire.control.task_progress import Waiting as Waiting  # noqa: PL
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.types import (
-    MAX_ITEMS,
     AnyFloat,
     CheckpointLabel,
     Digest,
     Finite,
     Integer,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -132,8 +132,8 @@ class ForwardedRowMessage(RowMessage, frozen=True):
 
 Tag = tuple[Text | Integer, ...]
 """A machine's own identifier for one run of an op, such as ("train", 3)."""
-Metrics = Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)]
-OpParams = Annotated[dict[ShortStr, AnyFloat | Integer | Text], Meta(max_length=MAX_ITEMS)]
+Metrics = ItemsBy[ShortStr, AnyFloat]
+OpParams = ItemsBy[ShortStr, AnyFloat | Integer | Text]
 
 # -- events --------------------------------------------------------------------------------
 

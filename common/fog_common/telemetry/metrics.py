@@ -686,14 +686,19 @@ NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 """Maps a node's counter to its metric and trailing labels. The radio's tail counts as idle, to save series."""
 
 
+def add_sample(samples: Samples, metric: str, value: float | None, *labels: str) -> None:
+    """Add one sample, unless its value is unknown."""
+    if value is not None:
+        samples.setdefault(metric, []).append((labels, float(value)))
+
+
 def add_node_samples(
     samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]
 ) -> None:
     """Add the samples of a node's gauges and of its counters, `totals`."""
     labels = (node, site)
     for name, metric in NODE_GAUGES.items():
-        if (value := gauges.get(name)) is not None:
-            samples.setdefault(metric, []).append((labels, value))
+        add_sample(samples, metric, gauges.get(name), *labels)
     sums: dict[tuple[str, tuple[str, ...]], float] = {}
     # What only a job adds to begins at 0, because Prometheus's `rate` ignores a series' first sample.
     sources = [source for source in ENERGY_SOURCES if joules_counter(source, "idle") in totals]
@@ -703,7 +708,7 @@ def add_node_samples(
         if (series := NODE_COUNTERS.get(name)) is not None:
             sums[series] = sums.get(series, 0.0) + value
     for (metric, extra_labels), value in sums.items():
-        samples.setdefault(metric, []).append((labels + extra_labels, value))
+        add_sample(samples, metric, value, *labels, *extra_labels)
 
 
 def add_link_samples(samples: Samples, node: str, site: str, link: LinkReport | None) -> None:
@@ -718,8 +723,7 @@ def add_link_samples(samples: Samples, node: str, site: str, link: LinkReport | 
         ("fog_link_rate_bytes_per_second", link.up_bytes_per_s, "sent"),
         ("fog_link_rate_bytes_per_second", link.down_bytes_per_s, "received"),
     ):
-        if value is not None:
-            samples.setdefault(metric, []).append(((node, site, *direction), float(value)))
+        add_sample(samples, metric, value, node, site, *direction)
 
 
 WORKER_GAUGES: Final = {
@@ -733,8 +737,7 @@ WORKER_GAUGES: Final = {
 
 def add_worker_samples(samples: Samples, job: str, node: str, gauges: Mapping[str, float]) -> None:
     for name, metric in WORKER_GAUGES.items():
-        if (value := gauges.get(name)) is not None:
-            samples.setdefault(metric, []).append(((job, node), value))
+        add_sample(samples, metric, gauges.get(name), job, node)
 
 
 def add_histogram(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from fog_common.telemetry.metrics import Samples
+from fog_common.telemetry.metrics import Samples, add_sample
 from fog_common.wire.serving.sources import SourceState
 from fog_common.wire.types import MAX_SAFE_INTEGER
 
@@ -42,7 +42,7 @@ def add_source_counter_samples(samples: Samples, job: str, node: str, counters: 
     """Add the samples for counters that `source_counters` has named."""
     for name, value in counters.items():
         _, source, count = name.split("/")
-        samples.setdefault(METRIC_BY_COUNT[count], []).append(((job, node, source), value))
+        add_sample(samples, METRIC_BY_COUNT[count], value, job, node, source)
 
 
 def add_source_gauge_samples(
@@ -51,7 +51,7 @@ def add_source_gauge_samples(
     """Add the present state of a node's sources. One that is `unreported`, because no worker reads it, is not live."""
 
     def add(metric: str, source: str, value: float) -> None:
-        samples.setdefault(metric, []).append(((job, node, source), float(value)))
+        add_sample(samples, metric, value, job, node, source)
 
     for name in unreported:
         add("fog_serving_source_live", name, False)

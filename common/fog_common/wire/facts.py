@@ -14,9 +14,9 @@ from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     MAX_SAFE_INTEGER,
+    FleetItemsBy,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -103,9 +103,9 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     idle_w: NonNegativeFloat | None = None
     """Power at rest, as configured for the energy model."""
     datasets: Texts = ()
-    labels: Annotated[dict[Text, Text], Meta(max_length=MAX_ITEMS)] = {}
+    labels: ItemsBy[Text, Text] = {}
     """Free-form labels, such as `{room: "12"}`, by which a job can select nodes."""
-    links: Annotated[dict[Id, Link], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    links: FleetItemsBy[Id, Link] = {}
     """The direct links to other nodes, by node. They are listed only where the path through the broker does not apply.
     """
 

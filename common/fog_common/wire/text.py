@@ -12,6 +12,8 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from fog_common.grouping import grouped
+
 MAX_TEXT_LENGTH: Final = 2000
 _WHITESPACE_TO_SPACE: Final = str.maketrans("\n\r\t\v\f", "     ")
 _UNPRINTABLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
@@ -47,6 +49,11 @@ def mask_paths_and_numbers(text: str) -> str:
     return re.sub(r"(?<![\w/])/[^\s,;:]+|(?<![\w.-])\d[\d.,]*", "#", text)
 
 
+def format_count(count: float, noun: str) -> str:
+    """Format a number of things, as in '1 node' or '3 nodes'. The noun's plural must end in a plain s."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def format_list(names: Sequence[str], max_names: int = 5) -> str:
     """Join names into a list of limited length, such as 'pi-1, pi-2 and 10 more'."""
     listed = ", ".join(names[:max_names])
@@ -57,9 +64,7 @@ def format_list(names: Sequence[str], max_names: int = 5) -> str:
 
 def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 3) -> list[str]:
     """Group (node, text) pairs by their text, and return a line such as 'pi-1, pi-2: TEXT' for each group."""
-    nodes_by_text: dict[str, list[str]] = {}
-    for node, text in node_texts:
-        nodes_by_text.setdefault(text, []).append(node)
+    nodes_by_text = grouped((text, node) for node, text in node_texts)
     return [f"{format_list(names, max_names)}: {text}" for text, names in nodes_by_text.items()]
 
 

@@ -15,6 +15,7 @@ from msgspec.msgpack import Decoder
 from fog_common.errors import WireError
 
 T = TypeVar("T")
+Key = TypeVar("Key")
 
 MAX_SAFE_INTEGER: Final = 1 << 53
 """Integers up to this one are exact as floats, and so mean the same in every language and database."""
@@ -24,9 +25,7 @@ NonNegativeInt = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 Round = Annotated[int, Meta(ge=0, le=1 << 40)]
 """The number of a round or step. The limit is low, so that counting on from a peer's value stays a `NonNegativeInt`."""
 SlotNumber = Annotated[int, Meta(ge=0, lt=10_000)]
-"""The number of a slot, which is one node's part of a job's training data. The limit is low because sets of slots are
-stored as bitmaps.
-"""
+"""The number of a slot. The limit is low because sets of slots are stored as bitmaps."""
 CheckpointLabel = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 """The number that identifies one of a task's checkpoints, or -1 for none."""
 OptionalSlot = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
@@ -44,8 +43,8 @@ NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]
-"""The name of a blob (an immutable byte string, such as a model's weights): its BLAKE3 in 64 hex digits, or `~…` for
-bytes that are sent only once. It becomes a file name, so it cannot contain '/'.
+"""The name of a blob: its BLAKE3 in 64 hex digits, or `~…` for bytes that are sent only once. It becomes a file name,
+so it cannot contain '/'.
 """
 Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of a blob that may be stored: BLAKE3 in 64 hex digits."""
@@ -79,24 +78,28 @@ MAX_FLEET_ITEMS: Final = 100_000
 """The longest list that describes a fleet (all nodes of a coordinator) or a table, such as its nodes, tasks, columns or
 classes.
 """
-ShortStrs = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
-Texts = Annotated[tuple[Text, ...], Meta(max_length=MAX_ITEMS)]
-Names = Annotated[tuple[Text, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+Items = Annotated[tuple[T, ...], Meta(max_length=MAX_ITEMS)]
+ItemsBy = Annotated[dict[Key, T], Meta(max_length=MAX_ITEMS)]
+FleetItems = Annotated[tuple[T, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+FleetItemsBy = Annotated[dict[Key, T], Meta(max_length=MAX_FLEET_ITEMS)]
+ShortStrs = Items[ShortStr]
+Texts = Items[Text]
+Names = FleetItems[Text]
 """The names of columns or classes, as the user wrote them."""
 Dims = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
 """The shape of a tensor."""
-NonNegativeInts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)]
-ArrivalOrder = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=MAX_ITEMS)]
+NonNegativeInts = FleetItems[NonNegativeInt]
+ArrivalOrder = Items[tuple[SlotNumber, Round, Round]]
 """The updates of an asynchronous round in order of arrival. Each is (slot, the slot's training iteration, the round
 whose model that training started from), where round 0 stands for the initial weights.
 """
-CheckpointLabels = Annotated[tuple[CheckpointLabel, ...], Meta(max_length=MAX_ITEMS)]
-GaugeValues = Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)]
-CounterValues = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]
+CheckpointLabels = Items[CheckpointLabel]
+GaugeValues = ItemsBy[ShortStr, Finite]
+CounterValues = ItemsBy[ShortStr, NonNegativeFloat]
 """Counters of one process, by name."""
-FleetCounters = Annotated[dict[Text, Annotated[float, Meta(ge=0, le=1e300)]], Meta(max_length=MAX_FLEET_ITEMS)]
+FleetCounters = FleetItemsBy[Text, Annotated[float, Meta(ge=0, le=1e300)]]
 """Sums over many processes, by name."""
-Builtins = Annotated[dict[str, Any], Meta(max_length=MAX_ITEMS)]
+Builtins = ItemsBy[str, Any]
 """A section of a file, decoded into built-in types. `fog_common.config` validates its contents."""
 
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import get_args
 
-from fog_common.telemetry.metrics import MAX_EXPORTED_MACHINES, Samples
+from fog_common.telemetry.metrics import MAX_EXPORTED_MACHINES, Samples, add_sample
 from fog_common.wire.api.alarms import AlarmKind, Machine, MachineState
 from fog_coordinator.api.alarms import machine_list
 from fog_coordinator.core import Core
 
 
 def add_alarm_samples(samples: Samples, core: Core, now: float) -> None:
-    def add(metric: str, value: float, *labels: str) -> None:
-        samples.setdefault(metric, []).append((labels, float(value)))
+    add = partial(add_sample, samples)
 
     for address, waiting, problem in core.alarms.notifier.backlogs():
         add("fog_notifications_waiting", waiting, address)
@@ -46,5 +46,4 @@ def add_alarm_samples(samples: Samples, core: Core, now: float) -> None:
         add("fog_machine_in_alarm", is_in_alarm(machine), *labels)
         add("fog_machine_open_alarms", machine.open_alarms, *labels)
         add("fog_machine_silenced", machine.silenced_until is not None, *labels)
-        if machine.score is not None:
-            add("fog_machine_score", machine.score, *labels)
+        add("fog_machine_score", machine.score, *labels)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import product
 from typing import Final, get_args
 
@@ -35,6 +36,7 @@ from fog_common.telemetry.metrics import (
     add_histogram,
     add_link_samples,
     add_node_samples,
+    add_sample,
     add_worker_samples,
     bucket_index,
     codec_gauge,
@@ -78,8 +80,8 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
     if serving is None:
         return
 
-    def add(metric: str, value: float, *labels: str) -> None:
-        samples.setdefault(metric, []).append(((job.id, *labels), float(value)))
+    def add(metric: str, value: float | None, *labels: str) -> None:
+        add_sample(samples, metric, value, job.id, *labels)
 
     add_request_samples(samples, job.id, entry.persisted_counters.sums, entry.persisted_counters.requests)
     states = {
@@ -101,13 +103,11 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
             add("fog_serving_drifting", is_drifting, node)
             for cause in get_args(DriftCause):
                 add("fog_serving_drift_cause", is_drifting and cause == (drift.cause or "changed"), node, cause)
-            if drift.score is not None:
-                add("fog_serving_drift_score", drift.score, node)
+            add("fog_serving_drift_score", drift.score, node)
         if capture := monitor.capture:  # the requests that the node stores for retraining
             add("fog_serving_captured_rows", capture.rows, node)
             add("fog_serving_labelled_rows", capture.labelled, node)
-            if capture.accuracy is not None:
-                add("fog_serving_accuracy_ratio", capture.accuracy, node)
+            add("fog_serving_accuracy_ratio", capture.accuracy, node)
     _add_sources(samples, entry, node_table, states)
     for labels, joules in _request_joules(entry).items():
         add("fog_serving_request_joules", joules, *labels)
@@ -188,14 +188,15 @@ class MetricsExporter:
         """
         core = self._core
         samples = Samples()
-        samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
-        samples["fog_broker_up"] = [((), float(connected))]
-        samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall_clock.unix_time(now))]
-        samples["fog_coordinator_storage_up"] = [((), float(not core.storage_problems))]
+        add = partial(add_sample, samples)
+        add("fog_build_info", 1, core.version or "unknown")
+        add("fog_broker_up", connected)
+        add("fog_coordinator_clock_timestamp_seconds", core.wall_clock.unix_time(now))
+        add("fog_coordinator_storage_up", not core.storage_problems)
         with suppress(OSError):
-            samples["fog_coordinator_disk_free_bytes"] = [((), float(core.files.store.free_bytes()))]
+            add("fog_coordinator_disk_free_bytes", core.files.store.free_bytes())
         if core.started_at is not None:
-            samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall_clock.unix_time(core.started_at))]
+            add("fog_coordinator_start_timestamp_seconds", core.wall_clock.unix_time(core.started_at))
         samples["fog_coordinator_rejected_messages_total"] = [
             ((reason,), float(count)) for reason, count in sorted(rejected.items())
         ]
@@ -203,11 +204,10 @@ class MetricsExporter:
             ((direction,), float(count)) for direction, count in (traffic or {}).items()
         ]
         nodes = list(core.node_table)
-        samples["fog_nodes"] = [((state,), float(sum(node.state == state for node in nodes))) for state in NODE_STATES]
-        samples["fog_jobs"] = [
-            ((state,), float(sum(job_status.displayed_state(core, job) == state for job in core.job_table.jobs)))
-            for state in JOB_STATES
-        ]
+        for state in NODE_STATES:
+            add("fog_nodes", sum(node.state == state for node in nodes), state)
+        for state in JOB_STATES:
+            add("fog_jobs", sum(job_status.displayed_state(core, job) == state for job in core.job_table.jobs), state)
         reporting_nodes = {node.node for node in nodes if self._has_recent_report(now, node)}
         self._add_nodes(samples, nodes, reporting_nodes)
         self._add_certificates_and_clocks(samples, now, nodes)
@@ -231,21 +231,15 @@ class MetricsExporter:
         core = self._core
         # A renewal is overdue once less than a quarter of a certificate's lifetime remains.
         overdue_at = core.wall_clock.unix_time(now) + core.rules.certificate_s / 4
-        certificate_holders = [
-            node.certificate_holder
-            for node in nodes
-            if node.certificate_holder is not None
-            and node.certificate_holder.expires_at < overdue_at
-            and not node.revoked
-        ]
-        ends = [((holder.name,), holder.expires_at) for holder in certificate_holders]
-        ends += [((end.holder,), end.ends_at) for end in certificate_ends(core)]
-        if ends:
-            samples.setdefault("fog_certificate_end_timestamp_seconds", []).extend(ends)
+        for node in nodes:
+            if (holder := node.certificate_holder) is not None and holder.expires_at < overdue_at and not node.revoked:
+                add_sample(samples, "fog_certificate_end_timestamp_seconds", holder.expires_at, holder.name)
+        for end in certificate_ends(core):
+            add_sample(samples, "fog_certificate_end_timestamp_seconds", end.ends_at, end.holder)
         for node in nodes:
             skew_s = clock_skew_s(core, node) or 0.0
             if abs(skew_s) > MAX_CLOCK_SKEW_S:
-                samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), skew_s))
+                add_sample(samples, "fog_clock_lead_seconds", skew_s, node.node)
 
     def _add_nodes(self, samples: Samples, nodes: list[Node], reporting_nodes: set[str]) -> None:
         up_samples = samples.setdefault("fog_node_up", [])
@@ -257,7 +251,7 @@ class MetricsExporter:
             labels = (node.node, node.profile.site)
             up_samples.append((labels, float(node.needs_upgrade or (node.online and node.node in reporting_nodes))))
             if node.stopped or node.revoked:
-                samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
+                add_sample(samples, "fog_node_stopped", 1, *labels)
             if node.last_message_at:
                 last_seen_samples.append((labels, self._core.wall_clock.unix_time(node.last_message_at)))
             if grams := node.persisted_totals.get("carbon_g"):
@@ -271,33 +265,29 @@ class MetricsExporter:
                     (ledger.data[:64], ledger.unit): ledger for ledger in node.privacy_ledgers if not ledger.problem
                 }
                 for key, ledger in list(ledgers.items())[:MAX_LEDGERS_PER_NODE]:
-                    for metric, value in (
-                        ("fog_data_epsilon_spent", ledger.epsilon_spent),
-                        ("fog_data_epsilon_budget", ledger.budget),
-                    ):
-                        if value is not None:
-                            samples.setdefault(metric, []).append(((*labels, *key), value))
+                    add_sample(samples, "fog_data_epsilon_spent", ledger.epsilon_spent, *labels, *key)
+                    add_sample(samples, "fog_data_epsilon_budget", ledger.budget, *labels, *key)
         samples["fog_site_carbon_grams_total"] = [((site,), grams) for site, grams in sorted(carbon.items())]
 
     # -- jobs ------------------------------------------------------------------------------
 
     def _add_job(self, samples: Samples, now: float, job: Job, reporting_nodes: set[str]) -> None:
         core = self._core
-        history = core.job_table[job.id].history
+        entry = core.job_table[job.id]
+        history = entry.history
 
         def add(metric: str, value: float | None, *labels: str) -> None:
-            if value is not None:
-                samples.setdefault(metric, []).append(((job.id, *labels), value))
+            add_sample(samples, metric, value, job.id, *labels)
 
         add("fog_job_state", 1.0, job_status.displayed_state(core, job))
-        add("fog_job_view", float(job.view))
+        add("fog_job_view", job.view)
         add("fog_job_wall_seconds", job.wall_s(now) if job.started_at is not None else None)
         newest_round = history.rounds.get(history.newest_round)
         if job.serves:  # without rounds it cannot stall
-            add_serving(samples, core.job_table[job.id], core.node_table, reporting_nodes)
+            add_serving(samples, entry, core.node_table, reporting_nodes)
         else:
-            add("fog_job_round", float(job_status.current_round(core, job)))
-            add("fog_job_rounds", float(job.rounds))
+            add("fog_job_round", job_status.current_round(core, job))
+            add("fog_job_rounds", job.rounds)
             # `job.since` is when the job entered its current state.
             progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
             # Rounds that wait for their checkpoint are no stall, so progress counts as ongoing for one such interval.
@@ -316,7 +306,7 @@ class MetricsExporter:
             add("fog_job_predicted_step_seconds", job.plan.seconds)
             measured = plans.measure_step_costs(job, history)
             add("fog_job_step_seconds", measured.step_s if measured is not None else None)
-        for primary_metric in primary_metrics_of(core.job_table[job.id]):
+        for primary_metric in primary_metrics_of(entry):
             value = last_metric_value(history, primary_metric.name)
             add("fog_job_headline", value, primary_metric.name)
             # `metric` names a gauge of its own, if it has one. A user's training code may report accuracy in percent.
@@ -324,10 +314,10 @@ class MetricsExporter:
             if primary_metric.metric and not is_in_percent:
                 add(primary_metric.metric, value)
         # For a model that combines data sources: how much each improves the metric, and its share of the weights.
-        for contribution in source_infos(core.job_table[job.id]):
+        for contribution in source_infos(entry):
             add("fog_job_source_adds", contribution.adds, contribution.name)
             add("fog_job_source_share", contribution.share, contribution.name)
-        persisted = core.job_table[job.id].persisted_counters
+        persisted = entry.persisted_counters
         sums = persisted.sums
         # A plane is a route: up or down the aggregation tree, device to device, or broadcast.
         for plane in PLANES:
@@ -345,19 +335,19 @@ class MetricsExporter:
             ("downloaded", DOWNLOADED_COUNTER),
         ):
             add("fog_job_link_bytes_total", sums.get(counter), direction)
-        add("fog_job_ideal_bytes_total", float(persisted.ideal_bytes))  # tensors alone, without any overhead
+        add("fog_job_ideal_bytes_total", persisted.ideal_bytes)  # tensors alone, without any overhead
         add("fog_job_repaired_chunks_total", _sum_with_prefix(sums, "repaired_"))
         add("fog_job_rejected_letters_total", _sum_with_prefix(sums, "rejected_"))
         add("fog_job_restored_tasks_total", sums.get("restored_total", 0.0))
         for reason in get_args(RefusalReason):
             add("fog_job_refused_updates_total", _sum_with_prefix(sums, refused_counter(reason)), reason)
-        for family, seconds in op_seconds(sums, _method_ops(core.job_table[job.id])).items():
+        for family, seconds in op_seconds(sums, _method_ops(entry)).items():
             add("fog_job_op_seconds_total", seconds, family)
         for key, joules in persisted.energy_by.items():
             role, source, use = key.split("/")
             if source in ENERGY_SOURCES:
                 add("fog_job_energy_joules_total", joules, role, source, use)
-        if privacy := job_privacy(core.job_table[job.id]):
+        if privacy := job_privacy(entry):
             add("fog_job_epsilon_spent", privacy.epsilon_spent)
             add("fog_job_epsilon_limit", privacy.epsilon)
         for budget in job_status.budget_usages(core, job, now):
@@ -404,16 +394,16 @@ class MetricsExporter:
             else:
                 source_workers = []
             if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
-                samples.setdefault(metric.name, []).append(((job.id,), max(values)))
+                add_sample(samples, metric.name, max(values), job.id)
         if root is not None:
             # The keys are the compression schemes among which a job can choose automatically.
             for codec, reason in product(map(str, ALL_ROUNDS_BY_SCHEME), get_args(CodecReason)):
                 if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
-                    samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))
+                    add_sample(samples, "fog_job_codec_nodes", nodes, job.id, codec, reason)
             # The tasks that the root waits for (`who`) count as stragglers once it has some of their peers' updates.
             root_wait = root.waiting
             awaited_tasks = set(root_wait.who) if root_wait is not None and root_wait.have else set()
-            samples.setdefault("fog_job_stragglers", []).append(((job.id,), float(len(awaited_tasks))))
+            add_sample(samples, "fog_job_stragglers", len(awaited_tasks), job.id)
             non_root_nodes = {assignment.node for assignment in job.assignments if assignment.task != job.root}
             awaited_nodes = {assignment.node for assignment in job.assignments if assignment.task in awaited_tasks}
             samples.setdefault("fog_worker_awaited", []).extend(

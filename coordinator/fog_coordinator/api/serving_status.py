@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.grouping import grouped
 from fog_common.telemetry.inference_counters import ERROR_COUNTERS, ERROR_TEXTS, REQUESTS_COUNTER
 from fog_common.wire.api.serving import ErrorCause, ModelSplitInfo, ServingInfo, ServingNodeInfo, ServingNodeState
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, PLACED_STATES, WAITING
@@ -16,7 +17,7 @@ from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import DriftCause
 from fog_common.wire.serving.split import SegmentChain
-from fog_common.wire.text import format_list, printable
+from fog_common.wire.text import format_count, format_list, printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import Refusal, absence_refusal
@@ -103,7 +104,7 @@ def abridge_serving_info(info: ServingInfo) -> ServingInfo:
 
 def serving_line(job: Job, info: ServingInfo) -> str:
     """Return a status line such as 'digits:3 answers on pi-1, pi-2; 1 node offline; 120 requests'."""
-    requests = f"{info.requests} request{'' if info.requests == 1 else 's'}"
+    requests = format_count(info.requests, "request")
     if info.errors:
         requests += f" ({info.errors} failed)"
     if job.state in ENDED_STATES:
@@ -114,10 +115,7 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         return f"{job.reason}, no node answers; `fogctl job resume {job.id}` resumes it"
     if job.state not in PLACED_STATES:
         return f"{'waiting for nodes' if job.state == WAITING else job.state}: {job.reason}"
-    nodes: dict[int, list[str]] = {}
-    for node_info in info.nodes:
-        if node_info.version:
-            nodes.setdefault(node_info.version, []).append(node_info.node)
+    nodes = grouped((node_info.version, node_info.node) for node_info in info.nodes if node_info.version)
     versions = [
         f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())
     ]
@@ -135,10 +133,11 @@ def serving_line(job: Job, info: ServingInfo) -> str:
 
 def _drift_remarks(info: ServingInfo) -> list[str]:
     """Name the nodes that are in alarm, by its cause."""
-    nodes_by_alarm: dict[str, list[str]] = {}
-    for node_info in info.nodes:
-        if node_info.drift and node_info.drift.state == "drifting":
-            nodes_by_alarm.setdefault(INPUT_FAULTS.get(node_info.drift.cause, "drift"), []).append(node_info.node)
+    nodes_by_alarm = grouped(
+        (INPUT_FAULTS.get(node_info.drift.cause, "drift"), node_info.node)
+        for node_info in info.nodes
+        if node_info.drift and node_info.drift.state == "drifting"
+    )
     return [f"{alarm} on {format_list(nodes, 4)}" for alarm, nodes in nodes_by_alarm.items()]
 
 

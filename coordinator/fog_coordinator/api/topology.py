@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
+from fog_common.grouping import grouped
 from fog_common.wire.api.fleet import TreeEntry, TreeReply
 from fog_common.wire.api.requests import ReadTree
 from fog_common.wire.api.states import ENDED_STATES, UNKNOWN
@@ -135,9 +136,7 @@ def _tree_entry(id: str, parent: str | None, role: str, node: str, nodes_by_name
 
 def _depth_first_order(entries: list[TreeEntry]) -> list[TreeEntry]:
     """Order the entries depth first. Siblings are sorted by site, with cluster heads first, then by slot and name."""
-    children_by_parent: dict[str | None, list[TreeEntry]] = {}
-    for entry in entries:
-        children_by_parent.setdefault(entry.parent, []).append(entry)
+    children_by_parent = grouped((entry.parent, entry) for entry in entries)
     for children in children_by_parent.values():
         children.sort(key=lambda entry: (entry.site, entry.id not in children_by_parent, entry.slot, entry.id))
     ordered: list[TreeEntry] = []

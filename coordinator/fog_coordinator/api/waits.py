@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.states import ENDED_STATES, OFFLINE, PAUSED, PREPARING, QUEUED, WAITING
 from fog_common.wire.control.messages import TaskState
 from fog_common.wire.text import format_list, mask_paths_and_numbers
@@ -421,10 +422,11 @@ def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait
 
 def _oversized_table_waits(core: Core, job: Job) -> Iterator[JobWait]:
     """Yield a wait for the nodes whose table of tasks is too large to send, one for each reason."""
-    nodes_by_reason: dict[str, list[str]] = {}
-    for name in sorted(job.participants()):
-        if (node := core.node_table.get(name)) is not None and node.unsent_reason:
-            nodes_by_reason.setdefault(node.unsent_reason, []).append(name)
+    nodes_by_reason = grouped(
+        (node.unsent_reason, name)
+        for name in sorted(job.participants())
+        if (node := core.node_table.get(name)) is not None and node.unsent_reason
+    )
     for reason, names in nodes_by_reason.items():
         yield JobWait(f"{format_list(tuple(names))} cannot be sent its tasks: {reason}", tuple(names), job.since)
 

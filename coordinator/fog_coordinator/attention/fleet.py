@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, get_args
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.attention import AttentionItem, AttentionList, Severity
 from fog_common.wire.api.states import FAILED, OFFLINE, PAUSED, PREPARING, RUNNING, WAITING
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
@@ -121,10 +122,11 @@ def _offline_items(core: Core) -> Iterator[AttentionItem]:
 
 
 def _recording_items(core: Core) -> Iterator[AttentionItem]:
-    nodes_by_name: dict[str, list[str]] = {}
-    for node in core.node_table:
-        for name in node.profile.blind_recordings or () if node.online else ():
-            nodes_by_name.setdefault(name, []).append(node.node)
+    nodes_by_name = grouped(
+        (name, node.node)
+        for node in core.node_table
+        for name in (node.profile.blind_recordings or () if node.online else ())
+    )
     for name, nodes in nodes_by_name.items():
         text = f"On {names(nodes)}, the source of the recording {name} gave nothing usable for most of the time"
         step = NextStep(
@@ -144,10 +146,9 @@ def _lost_disk_items(core: Core, now: float) -> Iterator[AttentionItem]:
 
 
 def _link_items(core: Core, now: float) -> Iterator[AttentionItem]:
-    nodes_by_trouble: dict[tuple[str, str], list[str]] = {}
-    for node in core.node_table:
-        if node.online and (trouble := _link_trouble(now, node)):
-            nodes_by_trouble.setdefault(trouble, []).append(node.node)
+    nodes_by_trouble = grouped(
+        (trouble, node.node) for node in core.node_table if node.online and (trouble := _link_trouble(now, node))
+    )
     for (finding, remedy), nodes in nodes_by_trouble.items():
         step = NextStep(remedy, f"fogctl node show {nodes[0]}")
         yield _item("link", "warning", f"The link of {names(nodes)} {finding}", step, nodes=tuple(nodes))

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.attention import AttentionItem, Severity
 from fog_common.wire.api.label_advice import example_noun, format_more_examples, labelling_setup
-from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
+from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, is_healthy, state_text
 from fog_common.wire.text import printable
 from fog_coordinator.api.serving_status import serving_info
@@ -153,10 +154,11 @@ class ServedModel:
         return NextStep(f"Let the better version, {new}, answer.", f"fogctl rollout {self._model} --promote")
 
     def _drift(self) -> Iterator[AttentionItem]:
-        servers_by_cause: dict[str, list[ServingNodeInfo]] = {}
-        for server in self._info.nodes:
-            if server.drift and server.drift.state == "drifting" and server.drift_acceptance != "pending":
-                servers_by_cause.setdefault(server.drift.cause or "changed", []).append(server)
+        servers_by_cause = grouped(
+            (server.drift.cause or "changed", server)
+            for server in self._info.nodes
+            if server.drift and server.drift.state == "drifting" and server.drift_acceptance != "pending"
+        )
         for cause, servers in servers_by_cause.items():
             nodes = tuple(server.node for server in servers)
             drifts = [server.drift for server in servers if server.drift]

@@ -18,6 +18,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import StillPlanning
+from fog_common.grouping import grouped
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import format_list
 from fog_coordinator.jobs.pacing import set_pace
@@ -505,10 +506,7 @@ def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str,
 
     `memory_needs` gives those bytes by an assignment's `memory_key`, like `Job.memory_needs`.
     """
-    bytes_by_node: dict[str, list[int]] = {}
-    for assignment in assignments:
-        bytes_by_node.setdefault(assignment.node, []).append(memory_needs.get(assignment.memory_key, 0))
-    return bytes_by_node
+    return grouped((assignment.node, memory_needs.get(assignment.memory_key, 0)) for assignment in assignments)
 
 
 def _describe_busy(nodes: Sequence[str], busy_nodes: Mapping[str, str]) -> str:

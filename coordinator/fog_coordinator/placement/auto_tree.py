@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec import UNSET, convert
 from msgspec.structs import replace
 
+from fog_common.grouping import grouped
 from fog_common.wire.text import format_list
 from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.eligible import TaskNeeds, constraints_of, needs_of_task, refusals
@@ -194,9 +195,7 @@ def explain_tree(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, .
         return ()
     root = next(iter(parents))
     placement = file.placement or PlacementSection()
-    clusters: dict[str, list[str]] = {}
-    for name, head in parents.items():
-        clusters.setdefault(head, []).append(name)
+    clusters = grouped((head, name) for name, head in parents.items())
     heads = [head for head in clusters if head not in ("", root)]
     tree_cost, _ = costs.cost(parents)
     lines = [

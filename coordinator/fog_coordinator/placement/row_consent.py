@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.plans import RowMoveRefusal
 from fog_common.wire.data.consent import RowTerms, SharingNode, row_refusal
 from fog_coordinator.state.jobs.job import Job
@@ -62,11 +63,12 @@ def row_move_refusals(job: Job, node_table: NodeTable) -> tuple[RowMoveRefusal, 
         for assignment in job.assignments
         if assignment.slot >= 0 or assignment.role in job.sample_receiving_roles
     )
-    refused_receivers: dict[tuple[str, str], list[str]] = {}
-    for sender in data_nodes:
-        for receiver in receivers:
-            if reason := row_refusal(sharing, nodes[sender], nodes[receiver]):
-                refused_receivers.setdefault((sender, reason), []).append(receiver)
+    refused_receivers = grouped(
+        ((sender, reason), receiver)
+        for sender in data_nodes
+        for receiver in receivers
+        if (reason := row_refusal(sharing, nodes[sender], nodes[receiver]))
+    )
     return tuple(
         RowMoveRefusal(sender=sender, receivers=tuple(names[:MAX_NAMED_RECEIVERS]), count=len(names), why=reason)
         for (sender, reason), names in refused_receivers.items()

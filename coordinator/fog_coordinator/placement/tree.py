@@ -22,6 +22,7 @@ from typing import Any, Final
 from msgspec import Struct, convert
 
 from fog_common.ids import CLOUD_SITE, TIERS
+from fog_common.wire.text import format_count
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
@@ -167,8 +168,7 @@ def _layer_shortage(
     if len(pending_members) < 2:
         return LayerShortage(
             "",
-            f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, "
-            "2 are needed for a cluster",
+            f"{name}: {format_count(len(pending_members), 'member')}, 2 are needed for a cluster",
         )
     member_nodes = {member.node for member in pending_members}
     if layer.on == MEMBER and not any(node.node in member_nodes for node in candidates):

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil
 from statistics import median_low
-from typing import Annotated, Final
+from typing import Final
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.wire.types import MAX_ITEMS, IdOrNone, ShortStr, Text
+from fog_common.wire.types import IdOrNone, Items, ShortStr, Text
 from fog_coordinator.planning.training_cost import compute_s
 from fog_learning.core.op import CODEC_FLOPS
 from fog_learning.core.round_settings import StarSettings
@@ -38,7 +38,7 @@ MIN_SAVED_S: Final = 0.1
 class Pace(Struct, frozen=True, omit_defaults=True):
     """What the coordinator has chosen for a job."""
 
-    keys: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)] = ()
+    keys: Items[ShortStr] = ()
     """Those of `compression` and `train.batch_shares` that it has set."""
     thin_node: IdOrNone = ""
     """The node whose link a codec would help most, or '' if no link needs one."""

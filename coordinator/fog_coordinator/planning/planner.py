@@ -16,20 +16,22 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import product, zip_longest
 from math import prod
-from typing import Annotated, Final
+from typing import Final
 
-from msgspec import UNSET, Meta, Struct, field
+from msgspec import UNSET, Struct, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.grouping import grouped
 from fog_common.ids import Id
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.text import format_list
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     AnyFloat,
     Builtins,
+    FleetItemsBy,
+    Items,
+    ItemsBy,
     Names,
     NonNegativeInt,
     ShortStr,
@@ -100,18 +102,16 @@ class PlacementPlan(Struct, frozen=True):
     """A summary such as 'cut after c1, trunk on cloud-1'."""
     settings: Builtins = {}
     """Keys of the job's `method` section that the plan fixes."""
-    node_by_task: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="places")
+    node_by_task: FleetItemsBy[Task, Id] = field(default={}, name="places")
     """The node of each free task, by task id."""
-    memory: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
+    memory: ItemsBy[ShortStr, NonNegativeInt] = {}
     """See `Requirements.memory`."""
     seconds: AnyFloat = 0.0
     joules: AnyFloat = 0.0
     bytes: AnyFloat = 0.0
     objective_value: AnyFloat = field(default=0.0, name="value")
     """Cost under the job's objective; smaller is better."""
-    phase_seconds: Annotated[tuple[tuple[Text, AnyFloat], ...], Meta(max_length=MAX_ITEMS)] = field(
-        default=(), name="parts"
-    )
+    phase_seconds: Items[tuple[Text, AnyFloat]] = field(default=(), name="parts")
     """Seconds by phase."""
     round_steps: NonNegativeInt = 1
     """The number of training steps in a round."""
@@ -529,11 +529,12 @@ ENERGY_UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "
 
 def _describe_assumed_energy(profiles: Sequence[NodeProfile]) -> tuple[str, ...]:
     """List the assumed energy parameters, grouping the nodes that have the same value."""
-    nodes: dict[str, list[str]] = {}
-    for name, unit in ENERGY_UNITS.items():
-        for profile in profiles:
-            if name in profile.assumed_energy_fields:
-                nodes.setdefault(f"{getattr(profile, name):g} {unit}", []).append(profile.node)
+    nodes = grouped(
+        (f"{getattr(profile, name):g} {unit}", profile.node)
+        for name, unit in ENERGY_UNITS.items()
+        for profile in profiles
+        if name in profile.assumed_energy_fields
+    )
     return tuple(f"{assumption}: {format_list(names, 6)}" for assumption, names in nodes.items())
 
 

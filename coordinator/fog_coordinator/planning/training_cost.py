@@ -28,6 +28,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from fog_common.grouping import grouped
 from fog_common.wire.facts import LinkMatrix
 from fog_learning.core.costs.demands import Phase, Requirements
 from fog_learning.job.node_profile import DEFAULT_LINK, NodeProfile
@@ -73,10 +74,11 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
     A node's `effective_facts` are its measured and declared properties, with defaults for the rest.
     """
     end_times = [seconds for _, seconds in work]
-    machines: dict[str, list[int]] = {}
-    for index, (profile, _) in enumerate(work):
-        if profile.effective_facts.machine:
-            machines.setdefault(profile.effective_facts.machine, []).append(index)
+    machines = grouped(
+        (profile.effective_facts.machine, index)
+        for index, (profile, _) in enumerate(work)
+        if profile.effective_facts.machine
+    )
     for members in machines.values():
         cores = max(1, *(work[index][0].effective_facts.cores for index in members))
         clock = 0.0

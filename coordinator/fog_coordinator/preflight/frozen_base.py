@@ -10,6 +10,7 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.grouping import grouped
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import format_list
 from fog_coordinator.state.jobs.job import Job
@@ -25,10 +26,11 @@ def agree_on_base(job: Job, node_table: NodeTable) -> str:
     Returns:
         A line for the job's log, or an empty string if there is nothing to report.
     """
-    nodes_by_digest: dict[str, list[str]] = {}
-    for name, worker in workers_of(job, node_table).items():
-        if worker.phase == READY:
-            nodes_by_digest.setdefault(worker.frozen_digest or "", []).append(name)
+    nodes_by_digest = grouped(
+        (worker.frozen_digest or "", name)
+        for name, worker in workers_of(job, node_table).items()
+        if worker.phase == READY
+    )
     if job.inputs is None or not any(nodes_by_digest):
         return ""
     if "" in nodes_by_digest:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import ceil
 
+from fog_common.grouping import grouped
 from fog_common.wire.text import format_list
 from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -39,11 +40,9 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
 
 def aggregation_clusters(job: Job) -> dict[str, list[Assignment]]:
     """Group the data tasks by the task that aggregates their updates."""
-    clusters: dict[str, list[Assignment]] = {}
-    for assignment in job.assignments:
-        if assignment.slot >= 0:
-            clusters.setdefault(assignment.parent or job.root, []).append(assignment)
-    return clusters
+    return grouped(
+        (assignment.parent or job.root, assignment) for assignment in job.assignments if assignment.slot >= 0
+    )
 
 
 def group_size(file: JobFile, nodes: int) -> int:

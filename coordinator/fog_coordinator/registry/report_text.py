@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import DetectionMetrics
 from fog_common.wire.api.reports import ModelReport, NodeResult
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_count, format_list
 from fog_learning.core.evaluation.average_precision import MAP50
 from fog_learning.core.evaluation.noisy_accuracy import Z_95
 
@@ -90,7 +90,7 @@ def _summary(report: ModelReport, wording: Wording) -> str:
         unit = f"the unit of {wording.target}" if wording.target else "the label's unit"
         return f"Typically off by {_number(report.value)}, in {unit} (rmse on {tested})."
     if report.kind == "anomalies" and report.examples and report.false_alarms is not None:
-        alarms = "1 false alarm" if report.false_alarms == 1 else f"{report.false_alarms} false alarms"
+        alarms = format_count(report.false_alarms, "false alarm")
         share = _percent(report.false_alarms / report.examples)
         return f"{alarms} among {report.examples} normal test {wording.examples} ({share} %)."
     if report.kind == "anomalies":

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_common.grouping import grouped
 from fog_common.telemetry.metrics import TRAINING_USES, UNKNOWN_USE
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, QUEUED
 from fog_coordinator.restart.serving_migrations import migrate_serving
@@ -35,10 +36,11 @@ def migrate_rows(tables: JournalTables) -> list[JournalRow]:
 
     A row that cannot be read is left as it is.
     """
-    rounds: dict[str, list[dict[str, Any]]] = {}
-    for (name, *_), body in tables.get("rounds", []):
-        if "bytes" in (stored := _decode_fields(body)):
-            rounds.setdefault(str(name), []).append(stored)
+    rounds = grouped(
+        (str(name), stored)
+        for (name, *_), body in tables.get("rounds", [])
+        if "bytes" in (stored := _decode_fields(body))
+    )
     rows: list[JournalRow] = []
     for _, body in tables.get("jobs", []):
         stored = _decode_fields(body)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fog_common.wire.text import format_list, printable
+from fog_common.wire.text import format_count, format_list, printable
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.rollout_faults import FaultGate, Obstacle
 from fog_coordinator.state.serving.rollout_gates import JITTER_REQUESTS_FACTOR, failed_gates, format_accuracies
@@ -112,7 +112,7 @@ def _fault_outcome(gate: FaultGate | None) -> str:
 
 
 def format_more_labels(count: int) -> str:
-    return f"about {count} more label{'' if count == 1 else 's'}"
+    return f"about {format_count(count, 'more label')}"
 
 
 def rollout_advice(model: str, rollout: Rollout) -> str:

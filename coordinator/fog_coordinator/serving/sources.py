@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from fog_common.errors import ConfigError, Refused
+from fog_common.grouping import grouped
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import alarm_mismatch, counting_mismatch, source_mismatch
@@ -117,10 +118,7 @@ def unread_source_warnings(job: Job, node_table: NodeTable) -> tuple[str, ...]:
 
 def _missing_source_text(name: str, node_table: NodeTable, why_elsewhere: str) -> str:
     """Say where in the fleet the source is, or which sources there are instead."""
-    nodes_by_source: dict[str, list[str]] = {}
-    for node in node_table:
-        for source in node.profile.sources or ():
-            nodes_by_source.setdefault(source, []).append(node.node)
+    nodes_by_source = grouped((source, node.node) for node in node_table for source in node.profile.sources or ())
     if name in nodes_by_source:
         return f"the source {name} is on {format_list(sorted(nodes_by_source[name]), 3)}, but {why_elsewhere}"
     remedy = "add it under `sources` in the node's agent.yaml, and restart that agent"

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
@@ -21,10 +21,10 @@ from fog_common.telemetry.source_metrics import SOURCE_COUNTER_PREFIX, source_co
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.sources import SourceState
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
     CounterValues,
     Finite,
     FleetCounters,
+    FleetItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -167,7 +167,7 @@ class WorkerCountersRow(Struct):
     """The form in which the journal stores `WorkerCounters`."""
 
     sums: FleetCounters = {}
-    workers: Annotated[dict[Id, CounterTotals], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    workers: FleetItemsBy[Id, CounterTotals] = {}
     """For each node, the totals of its successive workers."""
 
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Final
 
+from fog_common.grouping import grouped
 from fog_common.wire.text import format_list, mask_paths_and_numbers
 
 MAX_TEXT_CHARS: Final = 10_000
@@ -28,10 +29,7 @@ def truncate_text(text: str) -> str:
 
 def group_by_value(values: Mapping[str, Hashable]) -> list[list[str]]:
     """Group the nodes that have the same value. The group of the first node comes first."""
-    groups: dict[Hashable, list[str]] = {}
-    for name, value in values.items():
-        groups.setdefault(value, []).append(name)
-    return list(groups.values())
+    return list(grouped((value, name) for name, value in values.items()).values())
 
 
 def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
@@ -39,9 +37,7 @@ def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
 
     A line looks like 'pi-1, pi-2 and 10 more: torch is missing'.
     """
-    nodes: dict[str, list[str]] = {}
-    for name, text in dict.fromkeys(problems):
-        nodes.setdefault(text, []).append(name)
+    nodes = grouped((text, name) for name, text in dict.fromkeys(problems))
     return [
         f"{format_list(names, MAX_NAMED_NODES if len(names) <= MAX_NAMED_NODES else 2)}: {text}"
         for text, names in nodes.items()

@@ -21,7 +21,7 @@ from fog_common.wire.api.requests import ListJobs, Ping, ReadAttention
 from fog_common.wire.api.states import PAUSED
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.control.fragments import payload_limit_warning
-from fog_common.wire.text import format_list, group_nodes_by_text, mask_paths_and_numbers
+from fog_common.wire.text import format_count, format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.clocks import compare_clocks
 from fogctl.session import Session
 from fogctl.show.attention import attention_text
@@ -313,7 +313,7 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     online = reply.nodes_online
     text = (
         f"answers, {online} of {reply.nodes} nodes online, "
-        f"{reply.jobs_active} active job{'' if reply.jobs_active == 1 else 's'}, version {reply.version}"
+        f"{format_count(reply.jobs_active, 'active job')}, version {reply.version}"
     )
     yield Check(
         "coordinator",

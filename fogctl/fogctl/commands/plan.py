@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.plans import DryRun, PlannedReplicas, PlannedTask
 from fog_common.wire.text import format_duration, format_list
 from fog_learning.job.objectives import OBJECTIVES
@@ -189,9 +190,7 @@ def _guessed_values_text(guessed: Sequence[str]) -> str:
 def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
     """Return one table row for each role, which sums up that role's tasks."""
     rows: list[tuple[str, str, str, str]] = []
-    tasks_by_role: dict[str, list[PlannedTask]] = {}
-    for task in tasks:
-        tasks_by_role.setdefault(task.role, []).append(task)
+    tasks_by_role = grouped((task.role, task) for task in tasks)
     for role, role_tasks in tasks_by_role.items():
         label = role if len(role_tasks) == 1 else f"{role} x {len(role_tasks)}"
         node_list = format_list([task.node for task in role_tasks], MAX_NODES_NAMED)

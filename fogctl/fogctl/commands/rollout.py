@@ -15,6 +15,7 @@ from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.wire.api.requests import ControlRollout, ReadRollout, StartRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPolicy, RolloutStatus
+from fog_common.wire.text import format_count
 from fogctl.completion import job_names
 from fogctl.session import Session, argument, option, switch
 from fogctl.show.layout import wrap_line
@@ -236,8 +237,7 @@ def _rollout_status_lines(status: RolloutStatus) -> list[str]:
             f"and {status.model}:{status.old} gets {counts.both + counts.only_old}"
         )
     for version, count in status.answering.items():
-        noun = "node" if count == 1 else "nodes"
-        lines.append(f"{status.model}:{version} answers on {count} {noun}")
+        lines.append(f"{status.model}:{version} answers on {format_count(count, 'node')}")
     # `behind` maps each node that has not switched to the reason, if it has one. Those with a reason come first.
     lagging_nodes = sorted(status.behind.items(), key=lambda node_and_reason: not node_and_reason[1])
     lines += [f"{node} {reason or 'has yet to catch up'}" for node, reason in lagging_nodes[:MAX_LAGGING_NODES_SHOWN]]

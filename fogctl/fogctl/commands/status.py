@@ -15,7 +15,7 @@ from fog_common.wire.api.jobs import JobSummary
 from fog_common.wire.api.requests import ListJobs, ListMachines, ListModels, ListNodes, ListWatches, ReadAttention
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ONLINE, RUNNING
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_count, format_list
 from fogctl.serve_hint import source_option
 from fogctl.session import Session
 from fogctl.show.attention import attention_text
@@ -84,7 +84,7 @@ class ServedModel(msgspec.Struct, frozen=True, kw_only=True):
         name = f"{self.model}:{self.version}"
         if self.state != RUNNING:
             return f"{name} does not answer, as its job {self.job} is {self.state.replace('_', ' ')}"
-        nodes = f"{self.nodes_answering} node{'' if self.nodes_answering == 1 else 's'}"
+        nodes = format_count(self.nodes_answering, "node")
         if self.accuracy is None:
             return f"{name} answers on {nodes}; no labels measure its accuracy"
         right = round(self.accuracy * self.labelled)

@@ -17,6 +17,7 @@ from fog_common.wire.api.fleet import FleetOverview, OverviewJob, OverviewNode
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
+from fog_common.wire.text import format_count
 from fogctl.session import Session, option, switch
 from fogctl.show.layout import MIN_PROSE_WIDTH, wrap_line
 from fogctl.show.output import (
@@ -185,7 +186,7 @@ def header_lines(snapshot: FleetSnapshot) -> list[str]:
     running = sum(job.state == RUNNING for job in jobs)
     parts = [
         f"{sum(node.state == ONLINE for node in nodes)} of {len(nodes)} nodes online",
-        f"{running} {'job' if running == 1 else 'jobs'} running",
+        f"{format_count(running, 'job')} running",
         f"power {sum(watts):.1f} W" if watts else "power unknown",
     ]
     return [

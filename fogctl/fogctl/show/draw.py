@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from html import escape as escape_html
 from typing import Final
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.fleet import TreeEntry
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
@@ -82,10 +83,7 @@ def _fold_leaves(
 
 
 def _children_by_parent(entries: Sequence[TreeEntry]) -> dict[str | None, list[TreeEntry]]:
-    children_by_parent: dict[str | None, list[TreeEntry]] = {}
-    for entry in entries:
-        children_by_parent.setdefault(entry.parent, []).append(entry)
-    return children_by_parent
+    return grouped((entry.parent, entry) for entry in entries)
 
 
 def render_dot(entries: Sequence[TreeEntry], title: str) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes, TransferInfo
 from fog_common.wire.control.link_report import LinkReport, TransferState
-from fog_common.wire.text import format_duration, printable
+from fog_common.wire.text import format_count, format_duration, printable
 from fogctl.show.output import format_bytes
 
 MAX_TRANSFERS_SHOWN: Final = 4
@@ -25,7 +25,7 @@ def link_lines(link: LinkReport) -> list[str]:
         facts.append(f"round trip {1000 * link.rtt_s:.0f} ms")
     for direction, rate in (("up", link.up_bytes_per_s), ("down", link.down_bytes_per_s)):
         facts.append(f"{direction} {_format_bit_rate(rate)}" if rate else f"{direction} not measured")
-    facts.append(f"{link.reconnections} reconnection{'' if link.reconnections == 1 else 's'}")
+    facts.append(format_count(link.reconnections, "reconnection"))
     lines = [f"link: {', '.join(facts)}"]
     if link.month_bytes is not None:
         limit = f" of {format_bytes(link.max_month_bytes)}" if link.max_month_bytes else ""

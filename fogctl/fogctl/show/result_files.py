@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from fog_common.wire.text import format_count
 from fogctl.show.slots import group_nodes_by_reason
 
 
@@ -18,7 +19,8 @@ def result_file_lines(written: dict[str, Any]) -> list[str]:
     personalised_files = list(written.get("own_models", {}).values())
     if personalised_files:
         folder = Path(personalised_files[0]).parent
-        node_word = "node" if len(personalised_files) == 1 else "nodes"
-        lines.append(f"{folder}/NODE.safetensors: the personalised models of {len(personalised_files)} {node_word}")
+        lines.append(
+            f"{folder}/NODE.safetensors: the personalised models of {format_count(len(personalised_files), 'node')}"
+        )
     lines += [f"no model of {text}" for text in group_nodes_by_reason(written.get("without_model", {}))]
     return lines

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.text import group_nodes_by_text
+from fog_common.wire.text import format_count, group_nodes_by_text
 from fogctl.show.drift_states import drift_facts
 from fogctl.show.output import format_table
 from fogctl.show.source_states import source_lines
@@ -53,9 +53,7 @@ def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
 
 def error_lines(serving: ServingInfo) -> list[str]:
     """Name the causes of the failed requests, as in '3 errors: the input did not fit the model'."""
-    return [
-        f"{cause.count} error{'' if cause.count == 1 else 's'}: {cause.text}" for cause in serving.error_causes or ()
-    ]
+    return [f"{format_count(cause.count, 'error')}: {cause.text}" for cause in serving.error_causes or ()]
 
 
 def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:

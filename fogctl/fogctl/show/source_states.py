@@ -17,7 +17,7 @@ from fog_common.wire.serving.source_problems import (
     state_text,
 )
 from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, SOURCE_KINDS, EventDelivery, SourceState
-from fog_common.wire.text import format_list, group_nodes_by_text
+from fog_common.wire.text import format_count, format_list, group_nodes_by_text
 from fogctl.show.output import format_table
 
 MIN_FREQUENT_FAULTS: Final = 10
@@ -73,7 +73,7 @@ def source_notes(source: SourceState) -> Iterator[str]:
     if not is_healthy(source):
         yield f"{source.name} {state_text(source)}"
     elif source.machines:
-        yield f"{source.name} watches {source.machines} {'machine' if source.machines == 1 else 'machines'}"
+        yield f"{source.name} watches {format_count(source.machines, 'machine')}"
     elif source.problem:
         yield f"{source.name} warns: {source.problem}"
     if source.counts is not UNSET:

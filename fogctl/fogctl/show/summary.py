@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import FINISHED
-from fog_common.wire.text import format_duration
+from fog_common.wire.text import format_count, format_duration
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.output import align_columns, format_bytes
 from fogctl.show.report import report_lines
@@ -68,7 +68,7 @@ def brief_result_lines(status: JobStatus) -> list[str]:
 
 def _cost_line(status: JobStatus) -> str:
     sent_bytes = status.link_bytes.sent if status.link_bytes else None
-    costs = [f"{format_duration(status.wall_s)} on {status.nodes} {'node' if status.nodes == 1 else 'nodes'}"]
+    costs = [f"{format_duration(status.wall_s)} on {format_count(status.nodes, 'node')}"]
     costs.append(f"{format_bytes(sent_bytes or status.bytes.total)} sent")
     if status.energy_j.value is not None:
         costs.append(f"{joules_text(status.energy_j.value)} ({status.energy_j.source})")

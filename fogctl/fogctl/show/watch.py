@@ -17,7 +17,7 @@ from fog_common.wire.api.jobs import BudgetUse, JobStatus, RoundInfo, TaskInfo, 
 from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
-from fog_common.wire.text import format_duration, mask_paths_and_numbers
+from fog_common.wire.text import format_count, format_duration, mask_paths_and_numbers
 from fog_learning.job.sums import is_from_sums
 from fogctl.show.baselines import baseline_lines
 from fogctl.show.chain import chain_lines
@@ -527,7 +527,7 @@ def _round_line(entry: RoundInfo, status: JobStatus) -> str:
         [
             f"round {entry.round}/{status.rounds}",
             *metric_texts,
-            "1 update" if entry.updates == 1 else f"{entry.updates} updates",
+            format_count(entry.updates, "update"),
             f"so far {bytes_so_far(entry)}, {format_duration(entry.wall_s)}",
         ]
     )

@@ -12,6 +12,8 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from fog_common.grouping import grouped
+
 Boxes = list[dict[str, Any]]
 ROUNDING_S: Final = 1e-4
 SIGHTING_WEIGHT: Final = 3.0
@@ -98,9 +100,7 @@ class HeldCounts:
         """
         if not self._by_class:
             self._by_class = {name: _HeldCount() for name in fields["counts"]}
-        boxes_by_class: dict[str, Boxes] = {}
-        for box in fields["boxes"]:
-            boxes_by_class.setdefault(box["class"], []).append(box)
+        boxes_by_class = grouped((box["class"], box) for box in fields["boxes"])
         has_changed = False
         for name, held in self._by_class.items():
             if name not in kept:

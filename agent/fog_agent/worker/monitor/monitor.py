@@ -32,6 +32,7 @@ from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.ticks import next_tick
 from fog_common.compat.formats import FormatError
 from fog_common.errors import FogError
+from fog_common.grouping import grouped
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
@@ -296,9 +297,7 @@ class Monitor:
         self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]
     ) -> None:
         """Store some of the rows. `used_ids` are the (client, request id) of recent requests, sampled or not."""
-        ids: dict[str, list[str]] = {}
-        for client, request_id in used_ids:
-            ids.setdefault(client, []).append(request_id)
+        ids = grouped(used_ids)
         try:
             if ids:  # new requests have reused these ids, so a label with one of them no longer means an older row
                 store.release_ids(ids)

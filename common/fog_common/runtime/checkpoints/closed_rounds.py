@@ -32,9 +32,10 @@ from fog_common.wire.control.pair_matrix import PackedPairs
 from fog_common.wire.control.task_progress import CodecChanges
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     AnyFloat,
     ArrivalOrder,
+    FleetItems,
+    Items,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -60,7 +61,7 @@ class _Row(Struct, frozen=True, array_like=True, omit_defaults=True):
     examples: NonNegativeInt
     names_index: NonNegativeInt
     """The index of the row's metric names in `_Rows.names`."""
-    values: Annotated[tuple[AnyFloat, ...], Meta(max_length=MAX_ITEMS)]
+    values: Items[AnyFloat]
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """A bitmap of the slots that went into the round's model."""
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
@@ -69,7 +70,7 @@ class _Row(Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class _Rows(Struct, frozen=True, array_like=True):
-    names: Annotated[tuple[tuple[ShortStr, ...], ...], Meta(max_length=MAX_FLEET_ITEMS)]
+    names: FleetItems[tuple[ShortStr, ...]]
     rows: Annotated[tuple[_Row, ...], Meta(max_length=1 << 20)]
 
 
@@ -96,7 +97,7 @@ class _Page(Struct, frozen=True, array_like=True):
 class _StoredRounds(Struct, frozen=True, array_like=True):
     """The form in which a checkpoint record holds the rounds."""
 
-    pages: Annotated[tuple[_Page, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+    pages: FleetItems[_Page]
     recent: bytes
 
 

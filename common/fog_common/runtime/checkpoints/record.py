@@ -11,10 +11,10 @@ The state refers to tensors by refs. They are stored beside the record as blobs,
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 
 from fog_common.compat.formats import CHECKPOINT_FORMAT, FormatError, check_format
 from fog_common.errors import WireError
@@ -40,10 +40,10 @@ from fog_common.runtime.refs import is_transient
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     CheckpointLabel,
     Finite,
+    FleetItems,
+    Items,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -98,7 +98,7 @@ class Program(Struct, frozen=True):
         return self.broadcasts_to is None or role in self.broadcasts_to.get(sender, ())
 
 
-BlobList = Annotated[tuple[Blob, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+BlobList = FleetItems[Blob]
 
 
 class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
@@ -135,7 +135,7 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
     """The blobs that the replica leaves out."""
     format: NonNegativeInt = 0
     """The format version. It is 0 in versions 1 and 2, which `fog_learning.migrations` tells apart."""
-    anchors: Annotated[tuple[CheckpointLabel, ...], Meta(max_length=MAX_ITEMS)] | None = None
+    anchors: Items[CheckpointLabel] | None = None
     """See `SaveCheckpoint.anchors`."""
 
     @property

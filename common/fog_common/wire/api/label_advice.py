@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.monitoring import CaptureState
+from fog_common.wire.text import format_count
 
 
 def example_noun(signature: Signature | None) -> str:
@@ -16,7 +17,7 @@ def example_noun(signature: Signature | None) -> str:
 
 
 def format_more_examples(count: int, noun: str) -> str:
-    return f"about {count} more {noun}{'' if count == 1 else 's'}"
+    return f"about {format_count(count, f'more {noun}')}"
 
 
 def labelling_setup(model: str, captures: Iterable[CaptureState | None], user: str = "YOU") -> str | None:

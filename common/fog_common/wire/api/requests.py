@@ -13,7 +13,7 @@ The docstrings of the request classes also describe the operations of the HTTP A
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -82,6 +82,7 @@ from fog_common.wire.types import (
     CertificateBytes,
     Hash,
     IdOrNone,
+    Items,
     NonNegativeInt,
     ShortBytes,
     ShortStr,
@@ -102,38 +103,41 @@ class ApiRequest(Struct, Generic[ReplyBody], frozen=True, forbid_unknown_fields=
     recorded in the audit log.
     """
 
+    def __init_subclass__(cls) -> None:
+        (cls.reply_type,) = get_args(cls.__orig_bases__[0])  # type: ignore[attr-defined]
+
 
 class Ping(ApiRequest[Pong], frozen=True):
-    command, reply_type = "ping", Pong
+    command = "ping"
 
 
 class SubmitJob(ApiRequest[JobSubmitted], frozen=True):
-    command, reply_type, required_role = "job.submit", JobSubmitted, "submit"
+    command, required_role = "job.submit", "submit"
     spec: dict[str, Any]
     """The contents of the job file."""
     token: str = ""
     """An idempotency key: the same token never submits a job twice. It defaults to the request's id."""
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    blocks: Items[BlockReport] | UnsetType = UNSET
     """As in `PlanJob`."""
 
 
 class PlanJob(ApiRequest[DryRun], frozen=True):
     """Plan a job as a dry run, without submitting it."""
 
-    command, reply_type = "job.plan", DryRun
+    command = "job.plan"
     spec: dict[str, Any]
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    blocks: Items[BlockReport] | UnsetType = UNSET
     """The measured blocks of the job's module, without which its costs are not known. This is internal."""
 
 
 class ListJobs(ApiRequest[JobList], frozen=True):
-    command, reply_type = "job.list", JobList
+    command = "job.list"
     active: bool = False
     """Only jobs that have not ended."""
 
 
 class ReadJob(ApiRequest[JobStatus], frozen=True):
-    command, reply_type = "job.status", JobStatus
+    command = "job.status"
     job: str
     after: int = 0
     """Return the history only for rounds after this one."""
@@ -142,14 +146,14 @@ class ReadJob(ApiRequest[JobStatus], frozen=True):
 class StopJob(ApiRequest[JobStateReply], frozen=True):
     """Finish a job with its current model, as if it had reached one of its limits. Refused if it has not begun."""
 
-    command, reply_type, required_role = "job.stop", JobStateReply, "submit"
+    command, required_role = "job.stop", "submit"
     job: str
 
 
 class CancelJob(ApiRequest[JobStateReply], frozen=True):
     """Cancel a job. Refused for a job that has finished or failed."""
 
-    command, reply_type, required_role = "job.cancel", JobStateReply, "submit"
+    command, required_role = "job.cancel", "submit"
     job: str
     keep: bool = False
     """Keep the newest model. A job that has begun then ends once its top aggregator has delivered the model, or
@@ -163,28 +167,28 @@ class PauseJob(ApiRequest[JobStateReply], frozen=True):
     Refused for a job that has ended, or is about to.
     """
 
-    command, reply_type, required_role = "job.pause", JobStateReply, "submit"
+    command, required_role = "job.pause", "submit"
     job: str
 
 
 class ResumeJob(ApiRequest[JobStateReply], frozen=True):
     """Resume a paused job as soon as its nodes are free. Refused for a job that has ended."""
 
-    command, reply_type, required_role = "job.resume", JobStateReply, "submit"
+    command, required_role = "job.resume", "submit"
     job: str
 
 
 class RemoveJob(ApiRequest[JobRemoved], frozen=True):
     """Delete an ended job with its history, log and result, and its files on the nodes."""
 
-    command, reply_type, required_role = "job.rm", JobRemoved, "submit"
+    command, required_role = "job.rm", "submit"
     job: str
     discard: str = ""
     """If the job has a trained model, this must be its digest, to confirm that the model may be deleted."""
 
 
 class ReadLog(ApiRequest[JobLog], frozen=True):
-    command, reply_type = "job.logs", JobLog
+    command = "job.logs"
     job: str
     lines: int = 100
     """The number of events, from 1 to 500."""
@@ -195,7 +199,7 @@ class ReadLog(ApiRequest[JobLog], frozen=True):
 class ReadWorkerLog(ApiRequest[WorkerLog], frozen=True):
     """Read a worker's log. Only the job's owner and admins may, because a worker can print its node's data."""
 
-    command, reply_type = "job.worker_log", WorkerLog
+    command = "job.worker_log"
     job: str
     node: str
     lines: LineCount = 100
@@ -206,7 +210,7 @@ class ReadWorkerLog(ApiRequest[WorkerLog], frozen=True):
 class ReadAgentLog(ApiRequest[RelayedLog], frozen=True):
     """Read the log of a node's agent, encrypted for the caller. This changes nothing, but needs the role `admin`."""
 
-    command, reply_type = "node.logs", RelayedLog
+    command = "node.logs"
     node: str
     one_time_key: ShortBytes
     """As in `LogReader`."""
@@ -221,7 +225,7 @@ class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
     This changes nothing, but needs the role `submit`, as a job on the node's data does.
     """
 
-    command, reply_type = "data.stats", RelayedStats
+    command = "data.stats"
     node: str
     ask: StatsRequest
     """What the node is to measure."""
@@ -230,7 +234,7 @@ class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
 class ReadContents(ApiRequest[AnnouncedContents], frozen=True):
     """Read what all nodes have announced about their data sets."""
 
-    command, reply_type = "data.contents", AnnouncedContents
+    command = "data.contents"
     name: str = ""
     """Only this data set."""
 
@@ -241,7 +245,7 @@ class RelayExamples(ApiRequest[RelayedExamples], frozen=True):
     It needs only the role `read`, because the node's policy decides who may see and label its examples.
     """
 
-    command, reply_type = "examples.relay", RelayedExamples
+    command = "examples.relay"
     node: str
     order: ExampleOrder
 
@@ -249,7 +253,7 @@ class RelayExamples(ApiRequest[RelayedExamples], frozen=True):
 class ReadRecordings(ApiRequest[RecordingReport], frozen=True):
     """Ask the nodes for their recordings. Repeat the request with the same `token` while nodes are `pending`."""
 
-    command, reply_type = "data.recordings", RecordingReport
+    command = "data.recordings"
     token: Id
     """A random id for this question."""
     name: IdOrNone = ""
@@ -270,7 +274,7 @@ class ChangeRecording(ApiRequest[RecordingReport], frozen=True):
     Repeat the request with the same `token` while nodes are `pending`. It is carried out once.
     """
 
-    command, reply_type, required_role = "data.record", RecordingReport, "submit"
+    command, required_role = "data.record", "submit"
     token: Id
     """A random id for this change."""
     action: Literal["start", "stop", "delete"]
@@ -300,7 +304,7 @@ class ChangeRecording(ApiRequest[RecordingReport], frozen=True):
 
 
 class FetchResult(ApiRequest[JobResult], frozen=True):
-    command, reply_type = "job.result", JobResult
+    command = "job.result"
     job: str
     round: str = ""
     """`best` or a number selects the model of an earlier round, if the job kept it. The default is the last round."""
@@ -309,7 +313,7 @@ class FetchResult(ApiRequest[JobResult], frozen=True):
 class OpenFile(ApiRequest[StoredFile], frozen=True):
     """Allow the user's session to download a stored file (see `fog_common.files`)."""
 
-    command, reply_type = "file.open", StoredFile
+    command = "file.open"
     digest: Hash
     session: Id
 
@@ -320,26 +324,26 @@ class PutFile(ApiRequest[UploadState], frozen=True):
     The coordinator fetches the file from the user's session, as long as that keeps polling `file.upload`.
     """
 
-    command, reply_type, required_role = "file.put", UploadState, "submit"
+    command, required_role = "file.put", "submit"
     digest: Hash
     size_bytes: NonNegativeInt
     session: Id
 
 
 class ReadUpload(ApiRequest[UploadState], frozen=True):
-    command, reply_type = "file.upload", UploadState
+    command = "file.upload"
     digest: Hash
     session: Id
 
 
 class ListModels(ApiRequest[ModelList], frozen=True):
-    command, reply_type = "model.list", ModelList
+    command = "model.list"
     model: str = ""
     """The name of one model. By default all are listed."""
 
 
 class ReadModel(ApiRequest[ModelDetails], frozen=True):
-    command, reply_type = "model.show", ModelDetails
+    command = "model.show"
     model: str
     """`NAME[:N|:TAG]`."""
     wanted: Precision | None = None
@@ -349,7 +353,7 @@ class ReadModel(ApiRequest[ModelDetails], frozen=True):
 class PushModel(ApiRequest[ModelPushed], frozen=True):
     """Check an uploaded model file, and register it as a version."""
 
-    command, reply_type, required_role = "model.push", ModelPushed, "submit"
+    command, required_role = "model.push", "submit"
     model: Id
     file: StoredFile
 
@@ -357,7 +361,7 @@ class PushModel(ApiRequest[ModelPushed], frozen=True):
 class PushModule(ApiRequest[ModelPushed], frozen=True):
     """Register an uploaded Python file as a version."""
 
-    command, reply_type, required_role = "module.push", ModelPushed, "submit"
+    command, required_role = "module.push", "submit"
     model: Id
     module: ShippedModule
 
@@ -368,7 +372,7 @@ class PushWeights(ApiRequest[ModelPushed], frozen=True):
     The nodes check the file when they load it.
     """
 
-    command, reply_type, required_role = "weights.push", ModelPushed, "submit"
+    command, required_role = "weights.push", "submit"
     model: Id
     file: StoredFile
     provenance: Provenance | UnsetType = UNSET
@@ -377,7 +381,7 @@ class PushWeights(ApiRequest[ModelPushed], frozen=True):
 class ReadPush(ApiRequest[ModelPushed], frozen=True):
     """Read the state of a push. The request fails with the reason if the file has failed its check."""
 
-    command, reply_type = "model.pushed", ModelPushed
+    command = "model.pushed"
     model: Id
     file: StoredFile
 
@@ -385,7 +389,7 @@ class ReadPush(ApiRequest[ModelPushed], frozen=True):
 class TagModel(ApiRequest[ModelTagged], frozen=True):
     """Set or remove a tag. A tag names one version of its model, so setting it moves it from any other."""
 
-    command, reply_type, required_role = "model.tag", ModelTagged, "submit"
+    command, required_role = "model.tag", "submit"
     model: str
     tag: VersionTag
     remove: bool = False
@@ -394,7 +398,7 @@ class TagModel(ApiRequest[ModelTagged], frozen=True):
 class RemoveModel(ApiRequest[ModelRemoved], frozen=True):
     """Remove a version, which must be given by number. Refused if it is tagged, or a job needs it."""
 
-    command, reply_type, required_role = "model.rm", ModelRemoved, "submit"
+    command, required_role = "model.rm", "submit"
     model: str
 
 
@@ -404,7 +408,7 @@ class OpenInference(ApiRequest[InferenceRoute], frozen=True):
     Anyone who may pull a model may also send it requests.
     """
 
-    command, reply_type = "infer.open", InferenceRoute
+    command = "infer.open"
     model: str
     """`NAME[:N|:TAG]`. A bare name selects whichever version is being served."""
     node: str = ""
@@ -413,7 +417,7 @@ class OpenInference(ApiRequest[InferenceRoute], frozen=True):
 class ReadServingHistory(ApiRequest[ServingHistory], frozen=True):
     """Read a serving job's rate of requests, latency and classes over the last hour, day or week."""
 
-    command, reply_type = "serving.history", ServingHistory
+    command = "serving.history"
     job: str
     span: HistorySpan = "hour"
 
@@ -421,7 +425,7 @@ class ReadServingHistory(ApiRequest[ServingHistory], frozen=True):
 class ReadRollout(ApiRequest[RolloutStatus], frozen=True):
     """Read the rollout of a job, or of the job that serves a model. With neither, read that of the only serving job."""
 
-    command, reply_type = "rollout.status", RolloutStatus
+    command = "rollout.status"
     job: str = ""
     model: str = ""
 
@@ -433,7 +437,7 @@ class StartRollout(ApiRequest[RolloutStatus], frozen=True):
     to load it try again.
     """
 
-    command, reply_type, required_role = "rollout.start", RolloutStatus, "submit"
+    command, required_role = "rollout.start", "submit"
     job: str
     model: str
     """NAME:N, NAME:TAG, or NAME for the newest version that is not set aside."""
@@ -447,7 +451,7 @@ class ControlRollout(ApiRequest[RolloutStatus], frozen=True):
     A completed rollout can be rolled back but not aborted. Neither action goes further back than the last rollout.
     """
 
-    command, reply_type, required_role = "rollout.steer", RolloutStatus, "submit"
+    command, required_role = "rollout.steer", "submit"
     job: str
     action: Literal["promote", "abort", "rollback"]
 
@@ -458,9 +462,9 @@ class AcceptDrift(ApiRequest[DriftAccepted], frozen=True):
     The job's status shows when a node has carried it out. A node that does not get it within two minutes never does.
     """
 
-    command, reply_type, required_role = "drift.accept", DriftAccepted, "submit"
+    command, required_role = "drift.accept", "submit"
     job: str
-    nodes: Annotated[tuple[str, ...], Meta(max_length=MAX_ITEMS)] = ()
+    nodes: Items[str] = ()
     """The request is refused unless all of them can carry it out. The default is the nodes that report changed inputs,
     without those that report a black or frozen camera or a stuck sensor.
     """
@@ -471,14 +475,14 @@ class AcceptDrift(ApiRequest[DriftAccepted], frozen=True):
 class StartLoop(ApiRequest[LoopStatus], frozen=True):
     """Start a retraining loop. If the model already has one, the new file applies from the next cycle on."""
 
-    command, reply_type, required_role = "loop.start", LoopStatus, "submit"
+    command, required_role = "loop.start", "submit"
     model: str
     spec: dict[str, Any]
     """The contents of the YAML file that configures the loop."""
 
 
 class ReadLoops(ApiRequest[LoopList], frozen=True):
-    command, reply_type = "loop.status", LoopList
+    command = "loop.status"
     model: str = ""
     """The name of one model. By default all loops are listed."""
 
@@ -486,31 +490,31 @@ class ReadLoops(ApiRequest[LoopList], frozen=True):
 class StopLoop(ApiRequest[LoopStatus], frozen=True):
     """Stop a retraining loop. This also ends the job or the rollout of a cycle that is under way."""
 
-    command, reply_type, required_role = "loop.stop", LoopStatus, "submit"
+    command, required_role = "loop.stop", "submit"
     model: str
 
 
 class ListNodes(ApiRequest[NodeList], frozen=True):
-    command, reply_type = "node.list", NodeList
+    command = "node.list"
 
 
 class ReadTop(ApiRequest[FleetOverview], frozen=True):
-    command, reply_type = "top", FleetOverview  # for the live overview `fogctl top`
+    command = "top"  # for the live overview `fogctl top`
 
 
 class ReadAttention(ApiRequest[AttentionList], frozen=True):
     """List what needs a person's attention, such as drift, a dead camera or a version that waits, with the next steps."""
 
-    command, reply_type = "attention", AttentionList
+    command = "attention"
 
 
 class ReadNode(ApiRequest[NodeDetails], frozen=True):
-    command, reply_type = "node.show", NodeDetails
+    command = "node.show"
     node: str
 
 
 class DrainNode(ApiRequest[NodeDrained], frozen=True):
-    command, reply_type, required_role = "node.drain", NodeDrained, "admin"
+    command, required_role = "node.drain", "admin"
     node: str
     undo: bool = False
     """End the drain, which moves tasks away from the node, so that it takes tasks again."""
@@ -521,7 +525,7 @@ class DrainNode(ApiRequest[NodeDrained], frozen=True):
 class SetNode(ApiRequest[NodeUpdated], frozen=True):
     """Change the settings of a node, even before it has connected. Whatever is not given stays as it is."""
 
-    command, reply_type, required_role = "node.set", NodeUpdated, "admin"
+    command, required_role = "node.set", "admin"
     node: str
     tier: str = ""
     """The kind of node: `thing`, `edge`, `fog` or `cloud`."""
@@ -544,36 +548,36 @@ class SetNode(ApiRequest[NodeUpdated], frozen=True):
 class RemoveNode(ApiRequest[NodeRemoved], frozen=True):
     """Forget a node and its settings. Refused unless it is offline, and no job needs it."""
 
-    command, reply_type, required_role = "node.rm", NodeRemoved, "admin"
+    command, required_role = "node.rm", "admin"
     node: str
 
 
 class RevokeNode(ApiRequest[NodeRevoked], frozen=True):
-    command, reply_type, required_role = "node.revoke", NodeRevoked, "admin"
+    command, required_role = "node.revoke", "admin"
     node: Id
 
 
 class ListOperators(ApiRequest[OperatorList], frozen=True):
-    command, reply_type = "operator.list", OperatorList
+    command = "operator.list"
 
 
 class RevokeOperators(ApiRequest[OperatorsRevoked], frozen=True):
     """Lock out operators for good. A repetition changes nothing, and reports who has confirmed it since."""
 
-    command, reply_type, required_role = "operator.revoke", OperatorsRevoked, "admin"
+    command, required_role = "operator.revoke", "admin"
     operators: Annotated[tuple[Id, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     force: bool = False
     """Also revoke a name that the coordinator has never seen."""
 
 
 class ReadRevocationList(ApiRequest[RevocationList], frozen=True):
-    command, reply_type = "broker.crl", RevocationList
+    command = "broker.crl"
 
 
 class ReadCaStatus(ApiRequest[CaStatus], frozen=True):
     """Tell which nodes and operators have yet to move to the fleet's new certificate authority."""
 
-    command, reply_type = "ca.status", CaStatus
+    command = "ca.status"
 
 
 class EnrolNodes(ApiRequest[EnrolmentTokenList], frozen=True):
@@ -583,7 +587,7 @@ class EnrolNodes(ApiRequest[EnrolmentTokenList], frozen=True):
     the reply encrypted.
     """
 
-    command, reply_type, required_role = "node.enroll", EnrolmentTokenList, "admin"
+    command, required_role = "node.enroll", "admin"
     nodes: Annotated[tuple[Id, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     token: Id
     tier: Tier | None = None
@@ -594,19 +598,19 @@ class EnrolNodes(ApiRequest[EnrolmentTokenList], frozen=True):
 
 
 class ListDevices(ApiRequest[DeviceList], frozen=True):
-    command, reply_type = "device.list", DeviceList
+    command = "device.list"
 
 
 class AddDevices(ApiRequest[DeviceList], frozen=True):
     """Register devices, which are users that run no agent and have only the right `infer`."""
 
-    command, reply_type, required_role = "device.add", DeviceList, "admin"
+    command, required_role = "device.add", "admin"
     devices: tuple[Id, ...]
     site: Id
 
 
 class RevokeDevices(ApiRequest[DeviceList], frozen=True):
-    command, reply_type, required_role = "device.revoke", DeviceList, "admin"
+    command, required_role = "device.revoke", "admin"
     devices: tuple[Id, ...]
 
 
@@ -619,7 +623,7 @@ MachineName = Annotated[str, Meta(max_length=400)]
 class ListAlarms(ApiRequest[AlarmList], frozen=True):
     """List alarms, the newest first."""
 
-    command, reply_type = "alarms.list", AlarmList
+    command = "alarms.list"
     state: Literal["open", "past", "all"] = "open"
     machine: MachineName = ""
     limit: Annotated[int, Meta(ge=0, le=MAX_LISTED_ALARMS)] = 100
@@ -629,14 +633,14 @@ class ListAlarms(ApiRequest[AlarmList], frozen=True):
 class ReadAlarm(ApiRequest[Alarm], frozen=True):
     """Read one alarm."""
 
-    command, reply_type = "alarms.show", Alarm
+    command = "alarms.show"
     alarm: NonNegativeInt
 
 
 class AcknowledgeAlarms(ApiRequest[AlarmList], frozen=True):
     """Record who has seen these alarms. They stay open."""
 
-    command, reply_type, required_role = "alarms.ack", AlarmList, "submit"
+    command, required_role = "alarms.ack", "submit"
     alarms: AlarmNumbers
     note: Note | None = None
     """It replaces the alarms' note."""
@@ -645,7 +649,7 @@ class AcknowledgeAlarms(ApiRequest[AlarmList], frozen=True):
 class CloseAlarms(ApiRequest[AlarmList], frozen=True):
     """Close alarms with a verdict, or correct their verdict."""
 
-    command, reply_type, required_role = "alarms.close", AlarmList, "submit"
+    command, required_role = "alarms.close", "submit"
     alarms: AlarmNumbers
     verdict: Verdict
     fault: ShortStr = ""
@@ -660,7 +664,7 @@ class CloseAlarms(ApiRequest[AlarmList], frozen=True):
 class ReopenAlarms(ApiRequest[AlarmList], frozen=True):
     """Take verdicts back, with what the model has learned from them."""
 
-    command, reply_type, required_role = "alarms.reopen", AlarmList, "submit"
+    command, required_role = "alarms.reopen", "submit"
     alarms: AlarmNumbers
     signed: Annotated[tuple[GivenVerdict, ...], Meta(max_length=MAX_LISTED_ALARMS)] = ()
     """As in `alarms.close`."""
@@ -669,7 +673,7 @@ class ReopenAlarms(ApiRequest[AlarmList], frozen=True):
 class SilenceAlarms(ApiRequest[MachineList], frozen=True):
     """Hold back the messages for a machine or a site. Its alarms are still recorded."""
 
-    command, reply_type, required_role = "alarms.silence", MachineList, "submit"
+    command, required_role = "alarms.silence", "submit"
     duration_s: Annotated[float, Meta(ge=0, le=MAX_SILENCE_S)]
     """0 ends the silence."""
     machine: MachineName = ""
@@ -680,21 +684,21 @@ class SilenceAlarms(ApiRequest[MachineList], frozen=True):
 class TryNotifications(ApiRequest[Deliveries], frozen=True):
     """Send a message to each address of the coordinator. Repeat the request with its token until none is pending."""
 
-    command, reply_type, required_role = "alarms.test", Deliveries, "submit"
+    command, required_role = "alarms.test", "submit"
     token: Id
 
 
 class ListMachines(ApiRequest[MachineList], frozen=True):
     """List the machines that served models watch, or should watch."""
 
-    command, reply_type = "machines.list", MachineList
+    command = "machines.list"
     machine: MachineName = ""
 
 
 class TuneMachine(ApiRequest[MachineList], frozen=True):
     """Change how readily a machine alarms. Only the owner of its serving job or an admin may."""
 
-    command, reply_type, required_role = "machines.set", MachineList, "submit"
+    command, required_role = "machines.set", "submit"
     machine: MachineName
     threshold: ThresholdFactor | None = None
     """As a multiple of the one that was learned. Null leaves it as it is."""
@@ -709,7 +713,7 @@ LearningTime = Annotated[float, Meta(ge=1, le=90 * 86_400)]
 class StartWatch(ApiRequest[WatchStatus], frozen=True):
     """Record a source, train on it, serve the model and go on learning. A watch that was stopped goes on."""
 
-    command, reply_type, required_role = "watch.start", WatchStatus, "submit"
+    command, required_role = "watch.start", "submit"
     model: Id
     training: dict[str, Any]
     """The job file of `baseline`. The coordinator adds the nodes, and a sensor's quantities and windows if it lacks them."""
@@ -724,21 +728,21 @@ class StartWatch(ApiRequest[WatchStatus], frozen=True):
 class ListWatches(ApiRequest[WatchList], frozen=True):
     """List the watches, or the one with this model or source."""
 
-    command, reply_type = "watch.list", WatchList
+    command = "watch.list"
     model: ShortStr = ""
 
 
 class StopWatch(ApiRequest[WatchStatus], frozen=True):
     """Stop the watch with this model or source. The model and the alarms stay."""
 
-    command, reply_type, required_role = "watch.stop", WatchStatus, "submit"
+    command, required_role = "watch.stop", "submit"
     model: ShortStr
 
 
 class RelearnMachine(ApiRequest[MachineList], frozen=True):
     """Begin a machine's learning period anew. Only the owner of its watch or an admin may."""
 
-    command, reply_type, required_role = "machines.relearn", MachineList, "submit"
+    command, required_role = "machines.relearn", "submit"
     machine: MachineName
     learning_s: LearningTime | None = None
     """By default that of its watch."""
@@ -747,7 +751,7 @@ class RelearnMachine(ApiRequest[MachineList], frozen=True):
 class ForgetMachine(ApiRequest[ForgottenMachines], frozen=True):
     """Drop a machine that is gone, also on its nodes. Only the owner of its serving job or an admin may."""
 
-    command, reply_type, required_role = "machines.forget", ForgottenMachines, "submit"
+    command, required_role = "machines.forget", "submit"
     machine: MachineName
     """A name, or a pattern such as `stray-*`, which leaves the watched machines alone."""
 
@@ -755,7 +759,7 @@ class ForgetMachine(ApiRequest[ForgottenMachines], frozen=True):
 class ReadAudit(ApiRequest[AuditLog], frozen=True):
     """Read the audit log of requests that changed something or were refused."""
 
-    command, reply_type = "audit", AuditLog
+    command = "audit"
     lines: int = 100
     """The number of entries, from 1 to 5000."""
 
@@ -763,7 +767,7 @@ class ReadAudit(ApiRequest[AuditLog], frozen=True):
 class ReadTree(ApiRequest[TreeReply], frozen=True):
     """Read the aggregation tree of a job, of a job file (`spec`), or of the fleet."""
 
-    command, reply_type = "topology", TreeReply
+    command = "topology"
     job: str = ""
     spec: dict[str, Any] | None = None
 

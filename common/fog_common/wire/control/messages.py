@@ -58,16 +58,18 @@ from fog_common.wire.serving.shared_memory import SharedParts
 from fog_common.wire.serving.sources import MAX_SOURCES, AnnouncedFilters, SourceKind, SourceState
 from fog_common.wire.serving.takeover import NamedSource, RoleStates
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     Builtins,
     CertificateBytes,
     CheckpointLabels,
     CounterValues,
     Finite,
+    FleetItems,
+    FleetItemsBy,
     GaugeValues,
     HashOrNone,
     IdOrNone,
+    Items,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     Ratio,
@@ -100,12 +102,12 @@ class Profile(NodeFacts, frozen=True):
     disk_free_bytes: NonNegativeInt = 0
     arch: ShortStr = ""
     python: ShortStr = ""
-    libraries: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = field(default_factory=dict)
+    libraries: ItemsBy[ShortStr, ShortStr] = field(default_factory=dict)
     """The installed version of each library that a worker computes with, by name."""
     version: ShortStr = ""
     energy_source: ShortStr = ""
     """Where the node's energy figures come from."""
-    contents: Annotated[tuple[DatasetContents, ...], Meta(max_length=MAX_ITEMS)] = ()
+    contents: Items[DatasetContents] = ()
     """A description of each of the node's data sets, once it has been opened."""
     payload_bytes: NonNegativeInt = 0
     """The longest message that came back from the node's broker, if the broker silently drops longer ones. It is 0 if
@@ -132,15 +134,15 @@ class Profile(NodeFacts, frozen=True):
     """The node's cameras and sensors, by name. It is unset if there are none."""
     event_brokers: Annotated[tuple[Id, ...], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The names of the site's brokers on which the node may publish events. It is unset if there are none."""
-    recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    recordings: Items[Id] | UnsetType = UNSET
     """The names of the data sets that the node has recorded or is recording. It is unset if there are none."""
     cas: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] | UnsetType = UNSET
     """The ids of the CAs that the node trusts, the newest first. It is unset without a certificate."""
     disk_id: ShortStr | UnsetType = UNSET
     """A random id of the agent's state folder. It is unset if the agent cannot tell."""
-    blind_recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    blind_recordings: Items[Id] | UnsetType = UNSET
     """Those of `recordings` whose source gave nothing usable for most of the time. It is unset if there are none."""
-    evidence_viewers: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    evidence_viewers: Items[Id] | UnsetType = UNSET
     """The operators who may see the evidence of alarms. It is unset unless the node has `policy.alarms`."""
     source_topics: Annotated[dict[Id, AnnouncedFilters], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The topic filters of the node's sensors, by name, except those with very many or long ones."""
@@ -176,7 +178,7 @@ class Announce(Struct, frozen=True, tag="Announce"):
     node: Id
     nonce: ShortStr
     profile: Profile
-    jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = ()
+    jobs: Items[DesiredJob] = ()
     """The agent's stored copies of the jobs that an `Identify` has asked for."""
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
     """The most recent notices of ended jobs that the agent has received."""
@@ -197,7 +199,7 @@ class TaskState(Struct, frozen=True):
     waiting: Waiting | None = None
     now: Finite = 0.0
     """The job time at which this state was recorded."""
-    history: Annotated[tuple[RoundRecord, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    history: FleetItems[RoundRecord] = ()
     """The closed rounds that the coordinator has not confirmed yet. Only the root task reports them."""
     finished: bool = False
     reason: Text = field(default="", name="why")
@@ -208,7 +210,7 @@ class TaskState(Struct, frozen=True):
     """The task has a computation, a checkpoint or a message in progress."""
     op_failure: OpFailure | None = field(default=None, name="fault")
     """The op whose failures have cost the task the most rounds in this worker, or None if no round was lost."""
-    refusing_holders: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="refusers")
+    refusing_holders: Items[Id] = field(default=(), name="refusers")
     """The nodes that should hold replicas of the task's checkpoints, but have refused them."""
     serving: ServingState | None = None
 
@@ -233,8 +235,8 @@ class WorkerState(Struct, frozen=True):
     view: NonNegativeInt = 0
     """The view of the placement that the worker has applied."""
     problems: Texts = ()
-    tasks: Annotated[tuple[TaskState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    replicas: Annotated[tuple[ReplicaState, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    tasks: FleetItems[TaskState] = ()
+    replicas: FleetItems[ReplicaState] = ()
     sent: BytesByPlane = BytesByPlane()
     received: BytesByPlane = BytesByPlane()
     """`sent` and `received` count payload bytes by route: up, down, within a site, broadcast or control."""
@@ -256,7 +258,7 @@ class WorkerState(Struct, frozen=True):
     examples: ExampleSummary | None = None
     """A summary of the worker's examples. It is None in the same cases as `classes`, and once the coordinator has it.
     """
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    blocks: FleetItems[BlockReport] = ()
     """The blocks of a custom model, which are the runs of layers between which placement may split it. A worker without
     data reports them.
     """
@@ -280,7 +282,7 @@ class WorkerState(Struct, frozen=True):
     """The job's `DesiredJob.submitted_at`, or 0 if it is unknown."""
     partial_table: bool = field(default=False, name="partial")
     """`Placement.partial` of the agent's table."""
-    fetching: Annotated[tuple[FileState, ...], Meta(max_length=MAX_ITEMS)] = ()
+    fetching: Items[FileState] = ()
     """The job's files that the node still lacks. The agent sets this."""
     challenge: ShortStr = ""
     """A random value. The worker of a sealed job accepts its first key only if the coordinator's `KeyGrant` repeats the
@@ -294,7 +296,7 @@ class WorkerState(Struct, frozen=True):
     """
     epsilon_spent: NonNegativeFloat | UnsetType = UNSET
     """The differential-privacy budget that this job has spent on this node."""
-    dp_noise: Annotated[tuple[NoiseSetting, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    dp_noise: Items[NoiseSetting] | UnsetType = UNSET
     """The noise settings that the job uses on this node for differential privacy. They are known before it trains."""
     warnings: Annotated[tuple[Text, ...], Meta(max_length=MAX_WARNINGS)] | UnsetType = UNSET
     """What the user should know although the job continues. These texts are only displayed."""
@@ -315,7 +317,7 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     node: Id
     nonce: ShortStr
     desired_number: NonNegativeInt = field(default=0, name="desired")
-    workers: Annotated[tuple[WorkerState, ...], Meta(max_length=MAX_ITEMS)] = ()
+    workers: Items[WorkerState] = ()
     draining: bool = False
     """The node is being drained: its tasks are moving to other nodes."""
     uptime_s: NonNegativeFloat = 0.0
@@ -328,7 +330,7 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     """As in Presence."""
     clock: NonNegativeFloat | UnsetType = UNSET
     """Unix time by the node's wall clock. It is only shown, and decides nothing."""
-    retained_jobs: Annotated[tuple[RetainedJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
+    retained_jobs: Items[RetainedJob] = field(default=(), name="held")
     """The jobs that have a table on the node's disk, but are not among `workers`."""
     privacy_ledgers: PrivacyLedgerStates | UnsetType = field(default=UNSET, name="ledgers")
     """The differential-privacy budget that each of the node's data sets has spent."""
@@ -367,22 +369,22 @@ class Placement(Struct, frozen=True):
     job: Id
     view: NonNegativeInt
     root: TaskOrNone
-    tasks: Annotated[tuple[Peer, ...], Meta(max_length=MAX_FLEET_ITEMS)]
-    buddies: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    tasks: FleetItems[Peer]
+    buddies: FleetItemsBy[ShortStr, ShortStr] = {}
     """Maps a task to its replica holder, the node that keeps a copy of the task's checkpoints."""
-    fetch: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    fetch: FleetItemsBy[ShortStr, ShortStr] = {}
     """Maps a task that has moved to the node from which it fetches its newest checkpoint."""
-    places: Annotated[dict[ShortStr, tuple[ShortStr, ShortStr]], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    places: FleetItemsBy[ShortStr, tuple[ShortStr, ShortStr]] = {}
     """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table. The
     tier is the kind of node, such as `edge` or `cloud`.
     """
     stop: Text = ""
     """If not empty, the reason for which the root must finish now with the current model."""
-    ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
+    ingress: ItemsBy[ShortStr, ShortStrs] = {}
     """Maps a client that has no task in the table to the roles to which it may send requests. A client is named by its
     user at the broker, and tasks reply to that name.
     """
-    terms: Annotated[dict[ShortStr, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    terms: FleetItemsBy[ShortStr, RowTerms] = {}
     """The restrictions on moving training examples from and to a node, for each node that has any. Only a job that
     moves examples between nodes has them.
     """
@@ -393,7 +395,7 @@ class Placement(Struct, frozen=True):
     """
     base_view: NonNegativeInt | None = None
     """The newest view that is sent to all nodes of the job. None means `view`."""
-    views: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    views: FleetItemsBy[ShortStr, NonNegativeInt] = {}
     """The view of each node's table, where that is newer than `base_view`."""
     tree: NonNegativeInt | UnsetType = UNSET
     """The view in which the current aggregation tree was formed, in a job whose tree may change while it runs."""
@@ -444,7 +446,7 @@ class DesiredJob(Struct, frozen=True):
     """
     base_mac: HashOrNone = field(default="", name="base")
     """The MAC of the table to which `delta` applies. It is empty if the delta has all tasks."""
-    files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
+    files: Items[StoredFile] = ()
     """Files that the agent fetches before it starts the worker."""
     deployment: Deployment | None = None
     """What a serving job must serve. The agent fetches its files while the worker runs."""
@@ -477,20 +479,20 @@ class Desired(Struct, frozen=True, tag="Desired"):
     number: NonNegativeInt
     nonce: ShortStr
     """Identifies the coordinator's process. Values of `number` are comparable only within one process."""
-    jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = ()
+    jobs: Items[DesiredJob] = ()
     drain_done: bool = field(default=False, name="release")
     """The drain is complete, so the agent may exit."""
     untouched_jobs: ShortStrs = field(default=(), name="untouched")
     """The jobs about which this node knows more than the coordinator. They continue unchanged."""
     paused_jobs: ShortStrs = field(default=(), name="paused")
     """The jobs whose checkpoints stay on the node's disk, however long they have no worker."""
-    removed_jobs: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="removed")
+    removed_jobs: ItemsBy[Id, NonNegativeFloat] = field(default={}, name="removed")
     """Maps each removed job to its `submitted_at`. The node deletes its checkpoints and logs, but not those of a later
     job with the same name.
     """
     devices: DeviceTable | None = None
     """The devices that may send requests to a serving node. With None, the node keeps its current list."""
-    retained_jobs: Annotated[tuple[DesiredJob, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="held")
+    retained_jobs: Items[DesiredJob] = field(default=(), name="held")
     """The jobs in `paused_jobs` whose tables the node does not hold yet. It stores them, and starts no worker."""
     ended_jobs: Annotated[tuple[JobEnd, ...], Meta(max_length=MAX_JOB_ENDS)] = field(default=(), name="ended")
     """Notices of ended jobs for which the node has a worker or a table. The node stores them."""

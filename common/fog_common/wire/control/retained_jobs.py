@@ -7,14 +7,14 @@ successive jobs with the same name. Design record 55 in docs/design/adr gives th
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Final
 
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 
 from fog_common.ids import Id
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
     CheckpointLabels,
+    FleetItemsBy,
     HashOrNone,
     NonNegativeFloat,
     NonNegativeInt,
@@ -36,16 +36,11 @@ class PauseRecord(Struct, frozen=True):
     """The job is encrypted end to end. While it is paused, its table omits the encryption key."""
     age_s: NonNegativeFloat = 0.0
     """The seconds for which the job had run when it was paused."""
-    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="stale"
-    )
+    stale_incarnations: FleetItemsBy[Id, NonNegativeInt] = field(default={}, name="stale")
     """The incarnation (the sequence number) of each node's last worker process before the pause. Workers up to that
     number are outdated. Only a full table has this and `checkpoints`.
     """
-    checkpoints: Annotated[
-        dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
-        Meta(max_length=MAX_FLEET_ITEMS),
-    ] = field(default={}, name="saves")
+    checkpoints: FleetItemsBy[Task, FleetItemsBy[Id, CheckpointLabels]] = field(default={}, name="saves")
     """For each task that can move to another node, the numbers of its checkpoints on each node."""
 
 

@@ -13,10 +13,11 @@ from msgspec import Meta, Struct
 from fog_common.wire.control.pair_matrix import PackedPairs
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     AnyFloat,
     ArrivalOrder,
     Finite,
+    FleetItems,
+    ItemsBy,
     Names,
     NonNegativeFloat,
     NonNegativeInt,
@@ -50,7 +51,7 @@ class CodecChange(Struct, frozen=True, array_like=True):
     tasks: Names
 
 
-CodecChanges = Annotated[tuple[CodecChange, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+CodecChanges = FleetItems[CodecChange]
 
 
 class RoundRecord(Struct, frozen=True, omit_defaults=True):
@@ -60,7 +61,7 @@ class RoundRecord(Struct, frozen=True, omit_defaults=True):
     closed_at: NonNegativeFloat
     updates: NonNegativeInt = 0
     examples: NonNegativeInt = 0
-    numbers: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = {}
+    numbers: ItemsBy[ShortStr, AnyFloat] = {}
     """The round's metrics, such as loss and accuracy."""
     slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """A bitmap (`Slots.bits`) of the slots whose data is in the round's model. It is empty if the method waits for all

@@ -6,12 +6,10 @@ boundaries between some rounds, and never any bytes. Joules are modelled: they a
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta, Struct
+from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.wire.types import MAX_ITEMS, NonNegativeFloat, NonNegativeInt
+from fog_common.wire.types import MAX_ITEMS, Items, NonNegativeFloat, NonNegativeInt
 
 
 class UsageSnapshot(Struct, frozen=True, array_like=True, gc=False):
@@ -26,7 +24,7 @@ class UsageSnapshot(Struct, frozen=True, array_like=True, gc=False):
 class Usage(Struct, frozen=True, array_like=True):
     """The snapshots since the last report. The last one is provisional, and covers the current round so far."""
 
-    snapshots: Annotated[tuple[UsageSnapshot, ...], Meta(max_length=MAX_ITEMS)] = ()
+    snapshots: Items[UsageSnapshot] = ()
     """The snapshots in order. There are none until the worker has begun to run its part of the job."""
     first_index: NonNegativeInt = 0
     """The number of snapshots that this worker has taken before these."""

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.types import MAX_FLEET_ITEMS, Names, Ratio, ShortStr
+from fog_common.wire.types import FleetItems, Names, Ratio, ShortStr
 
 MAX_BOXES: Final = 300
 """The most boxes for one photo. Those with the lowest scores are cut off."""
@@ -52,7 +52,7 @@ class Detector(Struct, frozen=True):
     """Both are relative to the model's input."""
     activation: Activation = "none"
     """Turns the graph's scores into probabilities."""
-    class_numbers: Annotated[tuple[ClassNumber, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    class_numbers: FleetItems[ClassNumber] = ()
     """The graph's number for each of `classes`, in rising order. It is empty if they are 0, 1, 2 and so on."""
     transposed: bool = False
     """The output of the form `yolo` or `yolov5` is (photos, candidates, columns)."""

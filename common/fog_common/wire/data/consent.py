@@ -8,14 +8,14 @@ run on several nodes.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_ITEMS
+from fog_common.wire.types import Items, ItemsBy
 
-Ids = Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)]
+Ids = Items[Id]
 SharingScope = bool | Literal["site", "fleet", "none"] | Ids
 """The nodes to which a job lets rows move: those at the owner's site, all (true), none (false), or the named ones."""
 Statistic = Literal["class_counts", "rating", "own_model", "data_stats", "drift"]
@@ -56,7 +56,7 @@ class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
 class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
     """A node's general policy for sharing rows, with overrides for single data sets."""
 
-    datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=MAX_ITEMS)] = {}
+    datasets: ItemsBy[Id, RowPolicy] = {}
     """`rows_to` and `rows_from` for single data sets, by name. A key that is set here replaces the general one for that
     data set. These entries do not apply to inference requests.
     """

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from msgspec import UNSET, Struct, UnsetType
 
-from msgspec import UNSET, Meta, Struct, UnsetType
-
-from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, ShortStr, Text, Texts
+from fog_common.wire.types import Dims, ItemsBy, Names, NonNegativeInt, ShortStr, Text, Texts
 
 
 class DatasetContents(Struct, frozen=True):
@@ -19,7 +17,7 @@ class DatasetContents(Struct, frozen=True):
     shape: Dims = ()
     """The shape of one example."""
     classes: NonNegativeInt = 0
-    counts: Annotated[dict[Text, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
+    counts: ItemsBy[Text, NonNegativeInt] = {}
     """The number of rows in each of the first few classes."""
     columns: Names = ()
     """The first few column names, if the data set is a table."""

@@ -18,10 +18,10 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.table_patterns import TablePatterns
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import (
-    MAX_ITEMS,
     Builtins,
     CertificateBytes,
     Dims,
+    ItemsBy,
     Moment,
     NonNegativeInt,
     ShortStr,
@@ -46,7 +46,7 @@ ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]  # up to
 BinEdge = Annotated[int, Meta(ge=0, le=HISTOGRAM_BINS + 2)]
 BinRun = tuple[BinEdge, BinEdge, ReportedCount]
 """Adjacent bins that were merged, as (first bin, the bin after the last, number of values)."""
-BinLimits = Annotated[dict[ShortStr, tuple[Moment, Moment]], Meta(max_length=MAX_ITEMS)]
+BinLimits = ItemsBy[ShortStr, tuple[Moment, Moment]]
 """The lower and upper limit of the range that each column's equal bins cover."""
 StatsBytes = Annotated[bytes, Meta(max_length=MAX_STATS_BYTES)]
 
@@ -164,9 +164,7 @@ class ColumnSummary(Struct, frozen=True, omit_defaults=True):
     """The number of rows without a value. None means some, but fewer than `MIN_REPORTED_COUNT`."""
     moments: tuple[Moment, Annotated[float, Meta(ge=0, le=1e100)]] | None = None
     """(mean, standard deviation) of numbers and times."""
-    category_counts: Annotated[dict[ShortStr, ReportedCount], Meta(max_length=MAX_ITEMS)] = field(
-        default={}, name="words"
-    )
+    category_counts: ItemsBy[ShortStr, ReportedCount] = field(default={}, name="words")
     """The number of rows with each of the most frequent categories, booleans or classes."""
     bin_runs: Annotated[tuple[BinRun, ...], Meta(max_length=HISTOGRAM_BINS + 2)] = field(default=(), name="runs")
     """The histogram, in order. Bins with few values are joined, or left out."""
@@ -183,12 +181,12 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
     """The shape of one example of arrays or images. It is empty for a table."""
     label: ShortStr = ""
     """The column that holds the label; '' without one."""
-    columns: Annotated[dict[ShortStr, ColumnSummary], Meta(max_length=MAX_ITEMS)] = {}
+    columns: ItemsBy[ShortStr, ColumnSummary] = {}
     """Empty if the node has fewer rows than `min_rows`."""
     notes: Texts = ()
     problem: Text = ""
     """Why the files cannot be read."""
-    objects: Annotated[dict[ShortStr, tuple[ReportedCount, ReportedCount]], Meta(max_length=MAX_ITEMS)] | None = None
+    objects: ItemsBy[ShortStr, tuple[ReportedCount, ReportedCount]] | None = None
     """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
     patterns: TablePatterns | None = None
     """How a table is built, if the request asks for that and `columns` is not empty."""

@@ -19,11 +19,12 @@ from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     Dims,
     Finite,
+    FleetItems,
+    FleetItemsBy,
     IdOrNone,
+    Items,
     Moment,
     Names,
     NonNegativeFloat,
@@ -34,9 +35,9 @@ from fog_common.wire.types import (
     Text,
 )
 
-Vector = Annotated[tuple[Finite, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+Vector = FleetItems[Finite]
 """One value for each channel, feature or output."""
-Means = Annotated[tuple[Moment, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+Means = FleetItems[Moment]
 UNKNOWN_WORD_EFFECT: Final = "takes it as none of its words, which an anomaly detector may report"
 """What a model does with an unknown or missing word, for the end of a warning."""
 MAX_COUNTED_CLASSES: Final = 128
@@ -97,10 +98,7 @@ class SharedWeights(Struct, frozen=True):
     values: NonNegativeInt
     """The number of elements in all of them."""
     size_bytes: NonNegativeInt
-    dtypes: Annotated[
-        dict[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]],
-        Meta(max_length=MAX_FLEET_ITEMS),
-    ] = {}
+    dtypes: FleetItemsBy[Text, Annotated[str, Meta(pattern=r"^(F16|F64|[IU](8|16|32|64)|BOOL)\Z")]] = {}
     """The dtype of each array that is not float32."""
     buffers: Names = ()
     """The names of the arrays that no optimiser trains."""
@@ -158,22 +156,20 @@ class ExampleSummary(Struct, frozen=True):
     divide: Vector = ()
     moments: Moments | None = None
     """It is None if nothing needs to be measured, or if the rows are too few to report."""
-    rows: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    rows: FleetItemsBy[SlotNumber, NonNegativeInt] = {}
     """The number of training rows in each of this worker's slots. No update of a slot may claim more examples."""
     data: IdOrNone = ""
     """The name of the data set, if this worker's sources use another one than the job's `data.name`."""
-    other_datasets: Annotated[tuple[ExampleSummary, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
+    other_datasets: Items[ExampleSummary] = field(default=(), name="others")
     """The summaries of further data sets, if this worker's sources use several."""
-    class_counts: Annotated[dict[SlotNumber, ClassCounts], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="counts"
-    )
+    class_counts: FleetItemsBy[SlotNumber, ClassCounts] = field(default={}, name="counts")
     """The number of training rows in each slot by label, as far as the node discloses them."""
     shared: SharedWeights | UnsetType = UNSET
     """The shared arrays of a job with a Learner. `shape` is then empty."""
     costs: LearnerCosts | UnsetType = UNSET
     libraries: Libraries | UnsetType = UNSET
     """The versions of Python and of the libraries that the Learner's process has imported."""
-    columns: Annotated[tuple[NodeColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    columns: FleetItems[NodeColumn] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. `shape` and `moments` are those of the raw columns."""
     vocabulary: SealedEnvelope | UnsetType = UNSET
     """The words of `columns`, encrypted for the coordinator (see `fog_common.sealing.vocabulary`)."""
@@ -184,7 +180,7 @@ class ExampleSummary(Struct, frozen=True):
     """`image` and `text` say how an image file or a text becomes an example."""
     flower: FlowerStrategy | UnsetType = UNSET
     """The strategy of a job with a Flower app."""
-    declarations: Annotated[dict[NonNegativeInt, ShortStr], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    declarations: FleetItemsBy[NonNegativeInt, ShortStr] | UnsetType = UNSET
     """For each slot, the digest of what its Learner declares about its data in the attributes `classes`, `features`,
     `image` and `sound`.
     """
@@ -253,7 +249,7 @@ class Inputs(Struct, frozen=True):
     """Names of the columns, in the model's order; () for arrays and images."""
     classes: Names = ()
     """The names of the outputs, in order. It is empty if the classes are only numbered."""
-    others: Annotated[dict[Id, Inputs], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    others: FleetItemsBy[Id, Inputs] = {}
     """The inputs of each further data set, for sources that use another one than the job's `data.name`."""
     shared: SharedWeights | UnsetType = UNSET
     """The shared arrays of a job with a Learner. `shape` is then empty."""
@@ -261,7 +257,7 @@ class Inputs(Struct, frozen=True):
     """The digest of the frozen weights of the job's custom model. All nodes have them, so they stay out of messages and
     checkpoints.
     """
-    columns: Annotated[tuple[InputColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    columns: FleetItems[InputColumn] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. The scale and the first axis of `shape` refer to the
     encoded columns.
     """

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.types import (
-    MAX_ITEMS,
     CertificateBytes,
     IdOrNone,
+    Items,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortBytes,
@@ -140,8 +141,8 @@ class RecordedDataset(Struct, frozen=True, kw_only=True):
     """The quantities of a sensor that are worth training on."""
     other_quantities: ShortStrs = ()
     """Those that are no measurements, never changed, or are missing in a recording."""
-    recordings: Annotated[tuple[RecordingState, ...], Meta(max_length=MAX_ITEMS)] = ()
-    quantity_kinds: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
+    recordings: Items[RecordingState] = ()
+    quantity_kinds: ItemsBy[ShortStr, ShortStr] = {}
     """Why a quantity is not worth training on: `counter`, `metadata`, `device`, `label`, `hexadecimal`, `text`,
     `constant`, `incomplete`, or `rare` if only some machines have it. Later releases may add more.
     """
@@ -156,7 +157,7 @@ class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):
 
     node: Id
     token: Id
-    datasets: Annotated[tuple[RecordedDataset, ...], Meta(max_length=MAX_ITEMS)] = ()
+    datasets: Items[RecordedDataset] = ()
     refusal: Reason = ""
     challenge: ShortBytes = b""
     """If set, the node has done nothing yet, and asks for the order with a signature that covers these bytes."""

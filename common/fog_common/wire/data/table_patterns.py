@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.types import MAX_ITEMS, ShortStr
+from fog_common.wire.types import Items, ItemsBy, ShortStr
 
 MAX_STEADY_ROWS: Final = 512
 
@@ -28,7 +28,7 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The number of quantities if it is a long table, which has a row for each reading, and otherwise 0."""
     layout: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] = ()
     """The columns of a long table with the name and the value of each reading."""
-    counters: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)] = ()
+    counters: Items[ShortStr] = ()
     """The quantities of a long table that only count, as a meter's total does."""
     steady_rows: Annotated[int, Meta(ge=0, le=MAX_STEADY_ROWS)] = 0
     """For how many rows a series usually goes on with the same class and no gap, rounded down to a power of two."""
@@ -39,9 +39,9 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TablePatterns(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    roles: Annotated[dict[ShortStr, ColumnRole], Meta(max_length=MAX_ITEMS)] = {}
+    roles: ItemsBy[ShortStr, ColumnRole] = {}
     """The role of each column."""
-    leaks: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)] | None = None
+    leaks: Items[ShortStr] | None = None
     """The columns that only repeat the label in another form. It is None if the label does not vary on this node."""
     series: SeriesPattern | None = None
     """It is None unless the rows are readings that follow each other in time."""

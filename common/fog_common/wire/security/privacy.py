@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, Ratio, ShortStr, Text
+from fog_common.wire.types import IdOrNone, Items, NonNegativeFloat, NonNegativeInt, Ratio, ShortStr, Text
 
 Unit = Literal["row", "node"]
 """What the guarantee protects: a single row of data, or all the data of one node."""
@@ -43,7 +43,7 @@ class PrivacyLedgerState(Struct, frozen=True):
         )
 
 
-PrivacyLedgerStates = Annotated[tuple[PrivacyLedgerState, ...], Meta(max_length=MAX_ITEMS)]
+PrivacyLedgerStates = Items[PrivacyLedgerState]
 
 
 NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]

@@ -11,11 +11,11 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_FLEET_ITEMS, CertificateBytes, Text
+from fog_common.wire.types import CertificateBytes, FleetItemsBy, Text
 
 
 class RevokedOperators(Struct, frozen=True):
-    revoked_by: Annotated[dict[Id, Text], Meta(max_length=MAX_FLEET_ITEMS)]
+    revoked_by: FleetItemsBy[Id, Text]
     """For each revoked operator, the one who has revoked it."""
     certificate: CertificateBytes
     """The coordinator's certificate."""

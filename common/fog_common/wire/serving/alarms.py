@@ -17,9 +17,10 @@ from fog_common.wire.serving.sources import MAX_MACHINES, MAX_SOURCES, SOURCE_KI
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, LearningPeriod, Time, VerdictReceipt
 from fog_common.wire.text import printable
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
-    MAX_ITEMS,
     CertificateBytes,
+    FleetItems,
+    Items,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortBytes,
@@ -113,7 +114,7 @@ class AlarmReport(Struct, frozen=True, tag="AlarmReport", omit_defaults=True):
 
     node: Id
     number: NonNegativeInt
-    workers: Annotated[tuple[WatchReport, ...], Meta(max_length=MAX_ITEMS)] = ()
+    workers: Items[WatchReport] = ()
     episodes: Annotated[tuple[Episode, ...], Meta(max_length=MAX_EPISODES)] = ()
     has_more: bool = False
 
@@ -123,7 +124,7 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
     threshold: ThresholdFactor = 1.0
     hold_s: HoldTime | None = None
     silenced_until: Time = 0.0
-    closed: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] = ()
+    closed: Items[Id] = ()
     """The episodes that no recurrence may join."""
     learning: LearningPeriod | None = None
     """Until a served version has seen all of it."""
@@ -136,7 +137,7 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
 class WatchSettings(Struct, frozen=True, omit_defaults=True):
     machines: Annotated[tuple[MachineSettings, ...], Meta(max_length=2 * MAX_SOURCES * MAX_MACHINES)] = ()
     """Those that differ from the defaults."""
-    thresholds: Annotated[dict[NonNegativeInt, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = {}
+    thresholds: ItemsBy[NonNegativeInt, NonNegativeFloat] = {}
     """By version, for the models whose answers do not tell it."""
     verdicts: Annotated[tuple[GivenVerdict, ...], Meta(max_length=MAX_SENT_VERDICTS)] = ()
     """Those that the node has yet to confirm."""
@@ -149,7 +150,7 @@ class SignedSettings(Struct, frozen=True, tag="settings"):
     """The encoded `WatchSettings`."""
     certificate: CertificateBytes = b""
     signature: ShortBytes = b""
-    revoked: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    revoked: FleetItems[ShortStr] = ()
     """The operators whose verdicts do not count. The daemon sets this for its worker."""
 
     def bytes_to_sign(self, node: str) -> bytes:
@@ -161,7 +162,7 @@ class AlarmReceipt(Struct, frozen=True, tag="AlarmReceipt", omit_defaults=True):
 
     number: NonNegativeInt
     clock: Time
-    settings: Annotated[tuple[SignedSettings, ...], Meta(max_length=MAX_ITEMS)] = ()
+    settings: Items[SignedSettings] = ()
 
 
 def settings_digest(content: bytes) -> str:

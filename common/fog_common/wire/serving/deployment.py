@@ -28,12 +28,14 @@ from fog_common.wire.serving.monitoring import DriftAcceptance, MonitorState
 from fog_common.wire.serving.split import NodeSplit, SplitState
 from fog_common.wire.serving.takeover import MachineRoles
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
     MAX_ITEMS,
     AxisLength,
     Finite,
+    FleetItems,
     Hash,
     Integer,
+    Items,
+    ItemsBy,
     Names,
     NonNegativeFloat,
     NonNegativeInt,
@@ -155,7 +157,7 @@ class Signature(Struct, frozen=True):
     """
     trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
     """A length that the model accepts for all dynamic input axes but the first, for a dry run on made-up inputs."""
-    columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    columns: FleetItems[ServedColumn] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. The model then has at most two inputs, with the columns
     in this order along the second axis. Words go into one of BYTES, and all other columns into one of FP64, where a
     boolean is 0 or 1 and a time is seconds since 1970 in UTC.
@@ -189,7 +191,7 @@ class Signature(Struct, frozen=True):
     """Set for the model `baseline`. A request may then name its machines, and any windows may be longer."""
     anomaly_threshold: NonNegativeFloat | UnsetType = UNSET
     """The score above which a photo is an anomaly, by which a client colours the `patch_scores`."""
-    input_features: Annotated[dict[ShortStr, Names], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    input_features: ItemsBy[ShortStr, Names] | UnsetType = UNSET
     """The quantities that a sensor must give for each input of a model of `fpl` or `split`, in the order of its columns.
     The coordinator sets it only in a job with sources, and leaves out an input that was not trained on a table.
     """
@@ -331,7 +333,7 @@ class CutPoint(Struct, frozen=True):
     """The block's largest output."""
     flops: NonNegativeFloat = 0.0
     """The block's floating-point operations for one row, or 0 if unknown."""
-    crossing: Annotated[tuple[CrossingTensor, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    crossing: Items[CrossingTensor] | UnsetType = UNSET
     """The inputs of the next block. If it is unset, they are only `tensor`, of which only the first axis is dynamic."""
     memory: SessionMemory | UnsetType = UNSET
     """That of the block alone."""
@@ -411,15 +413,15 @@ class Export(Struct, frozen=True):
     """The estimated memory of a session with batches of 32 rows, on top of that of the worker process itself."""
     flops: NonNegativeFloat = 0.0
     """The floating-point operations for one row, or 0 if unknown."""
-    blocks: Annotated[dict[ShortStr, StoredFile], Meta(max_length=MAX_ITEMS)] = {}
+    blocks: ItemsBy[ShortStr, StoredFile] = {}
     """The file of each block by name, in order. Running them in sequence equals running `whole`."""
-    lost: Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)] = {}
+    lost: ItemsBy[ShortStr, Finite] = {}
     """How much worse each metric is than in float32, on held-out rows. It is empty if that was not measured."""
     held_out_rows: NonNegativeInt = 0
     """The number of rows on which `lost` was measured."""
-    borders: Annotated[dict[ShortStr, CutPoint], Meta(max_length=MAX_ITEMS)] = {}
+    borders: ItemsBy[ShortStr, CutPoint] = {}
     """The cut point after each block, in order. It is empty if the model cannot be cut."""
-    exits: Annotated[dict[ShortStr, ExitHead], Meta(max_length=MAX_ITEMS)] = {}
+    exits: ItemsBy[ShortStr, ExitHead] = {}
     """The exit head of each block that has one. It needs `borders`, and the last block never has one."""
     exit_table: ExitTable | None = None
     """The evaluation of the exit heads, or None until a node has measured it."""
@@ -471,7 +473,7 @@ class Release(Struct, frozen=True):
     """Whether `export.node_files` are in the node's file store. The node's daemon sets this."""
     split: NodeSplit | None = None
     """If set, the node runs only some blocks of the model, and needs only their files."""
-    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
+    exits: Items[EarlyExit] = ()
     """The early exits that are enabled. They need `split`."""
 
     @property
@@ -524,8 +526,8 @@ class Deployment(Struct, frozen=True):
     """The id of the task (one participant of the serving job) that runs on this node."""
     is_helper: bool = field(default=False, name="segment")
     """The node takes no requests. It computes blocks of `active` and `other_releases` for other nodes."""
-    other_releases: Annotated[tuple[Release, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
-    links: Annotated[tuple[Task, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    other_releases: Items[Release] = field(default=(), name="others")
+    links: FleetItems[Task] = ()
     """The helper tasks to which the node may have to send activations. It measures its link to each."""
     max_batch: NonNegativeInt | UnsetType = UNSET
     """A lower limit than `method.max_batch`, if the node lacks the memory for that many rows."""

@@ -16,6 +16,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct, field
 
 from fog_common.errors import WireError
+from fog_common.grouping import grouped
 from fog_common.ids import is_id
 from fog_common.wire.types import HashOrNone, NonNegativeInt
 
@@ -35,9 +36,7 @@ class DeviceTable(Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, sites: Mapping[str, str]) -> DeviceTable:
         """Build the table from the site of each user."""
-        entries: dict[int, list[str]] = {}
-        for user in sorted(sites):
-            entries.setdefault(_page_number(user), []).append(f",{user}:{sites[user]}")
+        entries = grouped((_page_number(user), f",{user}:{sites[user]}") for user in sorted(sites))
         pages = {page_number: "".join(page) for page_number, page in entries.items()}
         return cls(str(blake3(msgspec.msgpack.encode(pages)).hexdigest()), pages) if pages else cls()
 

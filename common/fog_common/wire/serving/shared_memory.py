@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta
+from fog_common.wire.types import FleetItemsBy, NonNegativeInt, ShortStr
 
-from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeInt, ShortStr
-
-SharedParts = Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)]
+SharedParts = FleetItemsBy[ShortStr, NonNegativeInt]
 """The bytes of each thing that a job has in common with the others that name it, such as the interpreter."""
 
 

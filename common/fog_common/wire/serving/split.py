@@ -14,13 +14,13 @@ import msgspec
 from blake3 import blake3
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, NonNegativeFloat, NonNegativeInt, Task, Text
+from fog_common.wire.types import MAX_ITEMS, FleetItems, Items, ItemsBy, NonNegativeFloat, NonNegativeInt, Task, Text
 
 MAX_HOPS: Final = 8
 """The most segments that may follow the entry."""
 BlockNumber = Annotated[int, Meta(ge=0, le=MAX_ITEMS)]
-BlockNumbers = Annotated[tuple[BlockNumber, ...], Meta(max_length=MAX_ITEMS)]
-ChainKeys = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)]
+BlockNumbers = Items[BlockNumber]
+ChainKeys = Items[NonNegativeInt]
 
 
 class Hop(Struct, frozen=True, array_like=True):
@@ -59,7 +59,7 @@ class SegmentChain(Struct, frozen=True, dict=True):
 class NodeSplit(Struct, frozen=True):
     """The part of one node in the chains of one version."""
 
-    chains: Annotated[tuple[SegmentChain, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    chains: FleetItems[SegmentChain] = ()
     """A segment gets all chains that pass through it. An entry gets its own, and uses the first that is ready."""
     blocks: BlockNumbers = ()
     """The blocks that the node fetches. They include all that it computes."""
@@ -87,11 +87,11 @@ class SplitState(Struct, frozen=True, omit_defaults=True):
     """What a task that runs blocks reports to the coordinator."""
 
     block_s: Annotated[
-        dict[NonNegativeInt, Annotated[dict[BlockNumber, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]],
+        dict[NonNegativeInt, ItemsBy[BlockNumber, NonNegativeFloat]],
         Meta(max_length=8),
     ] = {}
     """The seconds that one row takes, by version and block."""
-    links: Annotated[dict[Task, LinkMeasurement], Meta(max_length=MAX_ITEMS)] = {}
+    links: ItemsBy[Task, LinkMeasurement] = {}
     active_chains: ChainKeys = field(default=(), name="taken")
     """For an entry, the chain that the requests for each version take now."""
     draining_chains: ChainKeys = field(default=(), name="draining")
@@ -106,5 +106,5 @@ class SplitState(Struct, frozen=True, omit_defaults=True):
     """How many of those rows have ended at an early exit, a classifier after a block that was already confident."""
     error: Text = field(default="", name="trouble")
     """Why the entry does not use its first chain."""
-    stored_versions: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)] = ()
+    stored_versions: Items[NonNegativeInt] = ()
     """The versions of which the node has fetched all blocks that it was given."""

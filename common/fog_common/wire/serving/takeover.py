@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_ITEMS, ShortStr
+from fog_common.wire.types import ItemsBy, ShortStr
 
 MAX_PLACED_MACHINES: Final = 512
 """Of one source on one node."""
@@ -17,13 +17,9 @@ MachineRole = Literal["watch", "try", "stand_by"]
 RoleState = Literal["watching", "ready", "connecting", "standing_by", "down"]
 """`ready` is a try that gets answers. A node that stands by is `down` if it knows that it could not watch."""
 
-MachineRoles = Annotated[
-    dict[Id, Annotated[dict[ShortStr, MachineRole], Meta(max_length=MAX_PLACED_MACHINES)]], Meta(max_length=MAX_ITEMS)
-]
+MachineRoles = ItemsBy[Id, Annotated[dict[ShortStr, MachineRole], Meta(max_length=MAX_PLACED_MACHINES)]]
 """By source and machine. A node watches any machine that has no role."""
-RoleStates = Annotated[
-    dict[Id, Annotated[dict[ShortStr, RoleState], Meta(max_length=MAX_PLACED_MACHINES)]], Meta(max_length=MAX_ITEMS)
-]
+RoleStates = ItemsBy[Id, Annotated[dict[ShortStr, RoleState], Meta(max_length=MAX_PLACED_MACHINES)]]
 
 
 class NamedSource(Struct, frozen=True, array_like=True):

@@ -42,9 +42,13 @@ from fog_common.wire.types import (
     CheckpointLabels,
     Finite,
     FleetCounters,
+    FleetItems,
+    FleetItemsBy,
     Hash,
     HashOrNone,
     IdOrNone,
+    Items,
+    ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -164,7 +168,7 @@ class Job(Struct, dict=True):
     """The node of each slot."""
     standby_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="watching")
     """Nodes that joined late and found no free slot."""
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    blocks: FleetItems[BlockReport] = ()
     """The shapes and costs of the blocks (groups of layers) of a user's custom model, as a worker has reported them."""
     classes: ClassSet | None = None
     """What the labels mean on the nodes with which the job began."""
@@ -172,11 +176,11 @@ class Job(Struct, dict=True):
     """The scale and names of the model's inputs and outputs. They are fixed when a job with data begins, and None
     otherwise.
     """
-    node_moments: Annotated[dict[Id, Moments], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own_moments")
+    node_moments: FleetItemsBy[Id, Moments] = field(default={}, name="own_moments")
     """With `data.scale: per_node`, the statistical moments of each node's examples, as far as it may share them."""
-    reference_examples: Annotated[dict[Id, ExampleSummary], Meta(max_length=MAX_ITEMS)] = {}
+    reference_examples: ItemsBy[Id, ExampleSummary] = {}
     """What some nodes have reported when the job began. A later worker's broken column stands out against them."""
-    versions: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
+    versions: ItemsBy[ShortStr, ShortStr] = {}
     """The versions of the software that computes on the root's node, by name."""
     initial_weights_digest: ShortStr = field(default="", name="weights")
     """The digest of the file with the initial weights on the job's nodes."""
@@ -186,9 +190,7 @@ class Job(Struct, dict=True):
     """The report of a model that tests itself, which is made from its result."""
     adopted: bool = False
     """Whether the job's table was recovered from a node, in which case rounds may be missing from its history."""
-    worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="refusers"
-    )
+    worker_refusals: FleetItemsBy[Id, WorkerRefusal] = field(default={}, name="refusers")
     """The nodes whose workers have refused the job after training began."""
     sample_receiving_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="insight")
     """The roles whose tasks receive samples of other nodes. See `Role.insight`."""
@@ -198,27 +200,21 @@ class Job(Struct, dict=True):
     """The role that may evaluate the model in place of the root. See `Role.rates`."""
     shared_dataset: IdOrNone = field(default="", name="moving")
     """The data set whose examples may move between the job's nodes, or '' if none does. See `Data.may_move_rows`."""
-    row_terms: Annotated[dict[Id, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="terms")
+    row_terms: FleetItemsBy[Id, RowTerms] = field(default={}, name="terms")
     """Each node's policy on sending and seeing those examples, as the table of the current view has it."""
-    memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(
-        default={}, name="needs"
-    )
+    memory_needs: ItemsBy[ShortStr, NonNegativeInt] = field(default={}, name="needs")
     """The bytes of memory that placement has assumed, by task or `Assignment.memory_key`. See `memory_of`."""
     assignments: Annotated[list[Assignment], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="seats")
     view: NonNegativeInt = 0
-    replica_holders: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="buddies")
+    replica_holders: FleetItemsBy[Task, Id] = field(default={}, name="buddies")
     """For each stateful task, the node that holds the replica of its checkpoints."""
-    ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
+    ingress: ItemsBy[ShortStr, ShortStrs] = {}
     """For each client outside the job, the roles whose tasks it may send requests to from the next view on."""
     ingress_view: NonNegativeInt = 0
     """The view in which the last of those clients was admitted."""
-    published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(
-        default={}, name="ingress_told"
-    )
+    published_ingress: ItemsBy[ShortStr, ShortStrs] = field(default={}, name="ingress_told")
     """`ingress` as the table of the current view has it."""
-    max_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="tops"
-    )
+    max_incarnations: FleetItemsBy[Id, NonNegativeInt] = field(default={}, name="tops")
     """The highest incarnation of the job's workers on each node."""
     meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """The bytes that each worker has sent, by `node/incarnation`."""
@@ -228,9 +224,7 @@ class Job(Struct, dict=True):
     """Joules by `role/source/use`, where the use is what they were spent on, such as `compute` or `idle`."""
     node_joules: FleetCounters = {}
     """Joules by node."""
-    energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="readings"
-    )
+    energy_readings: FleetItemsBy[Id, EnergyReading] = field(default={}, name="readings")
     """For each node, the last reading whose joules are included in these totals."""
     warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
     """The budget warnings that are in the log already, so that none is repeated."""
@@ -243,30 +237,21 @@ class Job(Struct, dict=True):
     """Why the root is asked to finish early with its current model, such as a spent budget. It is empty otherwise."""
     cancel_by: Finite | None = None
     """The time by which the root of a cancelled job must have stopped, or None if no such cancellation is pending."""
-    checkpoints: Annotated[
-        dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]],
-        Meta(max_length=MAX_FLEET_ITEMS),
-    ] = field(default={}, name="saves")
+    checkpoints: FleetItemsBy[Task, FleetItemsBy[Id, CheckpointLabels]] = field(default={}, name="saves")
     """The labels (numbers) of each task's checkpoints on each node, as last reported."""
-    metrics: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="numbers")
+    metrics: ItemsBy[ShortStr, AnyFloat] = field(default={}, name="numbers")
     """The metrics of the result."""
     digest: HashOrNone = ""
     """The digest of the result's weights."""
     registered_as: NonNegativeInt = 0
     """The version that those weights became in the registry, under the job's name, or 0 if none."""
-    kept_digests: Annotated[dict[NonNegativeInt, Hash], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="kept"
-    )
+    kept_digests: FleetItemsBy[NonNegativeInt, Hash] = field(default={}, name="kept")
     """The digests of the weights of earlier rounds that came with the result, by round."""
-    personalised_models: Annotated[
-        dict[NonNegativeInt, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)
-    ] = field(default={}, name="own")
+    personalised_models: FleetItemsBy[NonNegativeInt, Blob | MissingModelReason] = field(default={}, name="own")
     """For each slot, the stored file with its personalised model, or why the result lacks it."""
     faults: Annotated[dict[Text, OpFailure], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """The failed computation that keeps a task with data from taking part, by `task/incarnation`."""
-    worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="ends"
-    )
+    worker_crashes: FleetItemsBy[Id, WorkerCrashes] = field(default={}, name="ends")
     """Each node's worker crashes since the job began, or since its worker last made progress (e.g. a checkpoint)."""
     plan: PlacementPlan | None = None
     """Where the tasks run and the predicted cost of a training step, or None if unknown."""
@@ -278,23 +263,19 @@ class Job(Struct, dict=True):
     """What the coordinator has chosen for thin links and slow nodes. The chosen keys are also in `spec`."""
     replanned: bool = False
     """Whether the plan was checked again after the workers had measured their nodes."""
-    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="stale"
-    )
+    stale_incarnations: FleetItemsBy[Id, NonNegativeInt] = field(default={}, name="stale")
     """For each node, the incarnation up to which a worker must be replaced and does not count as ready.
 
     For example, the worker was started for another split of the model, or its peers know a newer worker that was
     started on a second machine with the same id.
     """
-    worker_start_s: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="starts"
-    )
+    worker_start_s: FleetItemsBy[Id, NonNegativeFloat] = field(default={}, name="starts")
     """The seconds that each node's last worker took to start."""
     hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
     """Since when a better plan has been known. The job switches only after it has stayed better for a while."""
     pinned_model: tuple[Id, NonNegativeInt] | None = field(default=None, name="pinned")
     """The (name, version) of the registry's model with which the job was submitted."""
-    files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
+    files: Items[StoredFile] = ()
     """Files that its nodes fetch before their workers start."""
     serves: bool = False
     """Whether the job serves a model instead of training one. See `Method.serves`."""
@@ -319,9 +300,7 @@ class Job(Struct, dict=True):
     """Whether this is a job with privacy protection that has run on simulated nodes, where that protects nothing."""
     tree_view: NonNegativeInt | UnsetType = field(default=UNSET, name="tree")
     """With `topology: auto`, the view in which the current aggregation tree was formed. See `Placement.tree`."""
-    warnings: Annotated[
-        dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)
-    ] = {}
+    warnings: ItemsBy[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]] = {}
     """Each warning with the nodes that have reported it. See `job_warnings`."""
     notes: Annotated[list[JobNote], Meta(max_length=MAX_ITEMS)] = []
     """The nodes' notes on their data. See `job_notes`."""

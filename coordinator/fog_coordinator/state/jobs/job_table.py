@@ -14,6 +14,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.grouping import grouped
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
 from fog_common.telemetry.source_metrics import SOURCE_COUNTER_PREFIX
 from fog_common.wire.api.states import ENDED_STATES, FAILED, PLACED_STATES
@@ -359,8 +360,6 @@ class JobTable:
         for (name, page), body in tables.get("usage", []):  # a job's usage takes several numbered rows
             if name in self._entries:
                 self._entries[str(name)].usage.load(int(page), body)
-        lines: dict[str, list[bytes]] = {}
-        for (name, *_), body in tables.get("log", []):
-            lines.setdefault(str(name), []).append(body)
+        lines = grouped((str(name), body) for (name, *_), body in tables.get("log", []))
         for name in sorted(lines.keys() & self._entries.keys()):
             self._entries[name].log.load(lines[name])

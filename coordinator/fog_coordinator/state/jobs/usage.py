@@ -17,7 +17,7 @@ from fog_common.ids import Id
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.usage import UsageSnapshot
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_SAFE_INTEGER, NonNegativeFloat, NonNegativeInt
+from fog_common.wire.types import MAX_SAFE_INTEGER, FleetItemsBy, NonNegativeFloat, NonNegativeInt
 from fog_coordinator.state.effects import JournalRow
 
 MAX_METERS_PER_NODE: Final = 16
@@ -105,7 +105,7 @@ class UsageRow(Struct, omit_defaults=True):
     """A row of the journal. Row 0 has the cursors and the total joules, and each later row has a page of spans."""
 
     spans: Annotated[list[UsageSpan], Meta(max_length=SPANS_PER_PAGE)] = []
-    cursors: Annotated[dict[Id, UsageCursor], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    cursors: FleetItemsBy[Id, UsageCursor] = {}
     joules: NonNegativeFloat = 0.0
 
 

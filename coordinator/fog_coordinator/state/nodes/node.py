@@ -12,10 +12,10 @@ is the message that tells a node what to run.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.identity.interfaces import CertificateHolder
@@ -31,7 +31,7 @@ from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.security.privacy import PrivacyLedgerStates
 from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_common.wire.text import printable
-from fog_common.wire.types import MAX_ITEMS, Finite, NonNegativeFloat, NonNegativeInt
+from fog_common.wire.types import MAX_ITEMS, Finite, ItemsBy, NonNegativeFloat, NonNegativeInt
 from fog_coordinator.state.counters import CounterTotals, EnergyReading
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.outages import OutageTracker
@@ -62,7 +62,7 @@ class NodeRow(Struct, frozen=True):
     drain: bool = False
     totals: CounterTotals = field(default_factory=CounterTotals)
     last_message_at: Finite = field(default=0.0, name="spoke_at")
-    removed_jobs: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="removed")
+    removed_jobs: ItemsBy[Id, NonNegativeFloat] = field(default={}, name="removed")
     metered: bool = False
     protocol: NonNegativeInt = 0
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.serving.takeover import MachineRole, MachineRoles
-from fog_common.wire.types import MAX_FLEET_ITEMS
+from fog_common.wire.types import FleetItems, FleetItemsBy
 
-Ids = Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+Ids = FleetItems[Id]
 
 
 class MachineKey(NamedTuple):
@@ -24,15 +24,15 @@ class SharedMachine(Struct, frozen=True, array_like=True):
     key: MachineKey
     node: Id
     """The one that watches it, or to which it is moving."""
-    roles: Annotated[dict[Id, MachineRole], Meta(max_length=MAX_FLEET_ITEMS)]
+    roles: FleetItemsBy[Id, MachineRole]
     """By node, for all that name it."""
     too_slow: Ids = ()
     """The nodes that have not kept up with it, or could not take it from one that has not."""
 
 
 class MachinePlacement(Struct, frozen=True, dict=True, omit_defaults=True):
-    machines: Annotated[tuple[SharedMachine, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
-    sources: Annotated[dict[Id, Ids], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    machines: FleetItems[SharedMachine] = ()
+    sources: FleetItemsBy[Id, Ids] = {}
     """By node, the sources whose machines another node may have too."""
     handing_over: Ids = ()
     """The draining nodes that go on serving until others watch their machines."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Annotated, Final
+from typing import Final
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Export
 from fog_common.wire.serving.shared_memory import MemoryNeed
-from fog_common.wire.types import MAX_FLEET_ITEMS, Finite, NonNegativeInt
+from fog_common.wire.types import Finite, FleetItems, NonNegativeInt
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
 JOB_BYTES: Final = 3_000_000
@@ -41,7 +41,7 @@ class NodeMemory(Struct, frozen=True):
     """By how much the worker's peak memory with `version` exceeded the estimate. It is negative if it stayed below."""
     cameras: NonNegativeInt = 0
     """How many of the job's cameras the node reads, each in a decoder process."""
-    camera_names: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    camera_names: FleetItems[Id] = ()
     sources: NonNegativeInt = 0
     """How many of the job's sources the node reads, of any kind."""
     machines: NonNegativeInt = 0

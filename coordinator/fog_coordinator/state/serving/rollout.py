@@ -56,6 +56,8 @@ from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_SAFE_INTEGER,
     Finite,
+    FleetItems,
+    FleetItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
@@ -155,7 +157,7 @@ class NodeTransition(Struct, omit_defaults=True):
     """Why the node has failed, or '' if it has not."""
 
 
-NodeTransitions = Annotated[dict[Id, NodeTransition], Meta(max_length=MAX_FLEET_ITEMS)]
+NodeTransitions = FleetItemsBy[Id, NodeTransition]
 
 
 class Rollout(Struct):
@@ -190,13 +192,13 @@ class Rollout(Struct):
     rejected: bool = False
     """Whether that comparison or an operator caused the rollback, as opposed to the failure of a node."""
     label_gate_rejected: bool = False
-    label_tests: Annotated[dict[NonNegativeInt, LabelTests], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    label_tests: FleetItemsBy[NonNegativeInt, LabelTests] = {}
     """The tests on labels against `old_version`, by the new version. The next rollout inherits them, so that repeating
     a rollout does not give a version its chances anew.
     """
     tested_nodes: LabelsByNode = {}
     """What each node reported for this rollout's last test on labels. It is empty before the first."""
-    worse_nodes: Annotated[dict[Id, LabelCounts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    worse_nodes: FleetItemsBy[Id, LabelCounts] = {}
     """The nodes on which the new version was clearly worse in that test."""
     labels_needed: NonNegativeInt = 0
     """About how many more labels a decision needs. It is 0 while a test is being prepared."""
@@ -211,11 +213,11 @@ class Rollout(Struct):
     uncompared_s: NonNegativeFloat = 0.0
     """For how long that number has not fallen. Labels that arrive meanwhile must not prolong the wait."""
     fault_gate: FaultGate | None = None
-    waived_alarms: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    waived_alarms: FleetItems[NonNegativeInt] = ()
     """The faults without whose tests a person has gone on. The next rollout inherits them."""
-    spared: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    spared: FleetItems[Id] = ()
     """The nodes that keep their version, because the new one would cost them traffic and change nothing for them."""
-    swapping_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    swapping_nodes: FleetItems[Id] = ()
     """The nodes that swap in place."""
     lacks_canary: bool = False
     """Whether no node had room to compare the versions, at the last step of the canary phase."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.serving.monitoring import FaultTest
-from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeInt, Text
+from fog_common.wire.types import MAX_FLEET_ITEMS, FleetItems, NonNegativeInt, Text
 
 ConfirmedFaults = Mapping[tuple[str, int], str]
 """The machine of each, by its node and its alarm."""
@@ -24,12 +23,12 @@ class Obstacle(Struct, frozen=True):
     test: FaultTest
 
 
-Obstacles = Annotated[tuple[Obstacle, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+Obstacles = FleetItems[Obstacle]
 
 
 class FaultGate(Struct, omit_defaults=True):
     passed: NonNegativeInt = 0
-    untested_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    untested_nodes: FleetItems[Id] = ()
     obstacles: Obstacles = ()
     """It is empty until all canaries have finished."""
     held: Obstacles = ()

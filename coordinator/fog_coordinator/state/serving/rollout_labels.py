@@ -16,14 +16,14 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from statistics import NormalDist
-from typing import Annotated, Final
+from typing import Final
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate, LabelVerdict
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, CaptureState, LabelCounts
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_SAFE_INTEGER, NonNegativeInt, Ratio
+from fog_common.wire.types import MAX_SAFE_INTEGER, FleetItemsBy, NonNegativeInt, Ratio
 from fog_coordinator.state.serving.rollout_gates import (
     chance_of_passing,
     label_gate_results,
@@ -100,7 +100,7 @@ class LabelTests(Struct, frozen=True, omit_defaults=True):
         return f"it is not clearly better after {self.count} tests, and more labels cannot count"
 
 
-LabelsByNode = Annotated[dict[Id, NodeLabels], Meta(max_length=MAX_FLEET_ITEMS)]
+LabelsByNode = FleetItemsBy[Id, NodeLabels]
 
 
 def worthwhile_gain(counts: LabelCounts) -> float:

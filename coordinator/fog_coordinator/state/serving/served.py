@@ -7,16 +7,15 @@ compute its later blocks.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated
 
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import EarlyExit, Export, Release
 from fog_common.wire.serving.monitoring import DriftAcceptance
 from fog_common.wire.serving.shared_memory import MemoryNeed
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeInt, ShortStr
+from fog_common.wire.types import Finite, FleetItems, FleetItemsBy, Items, NonNegativeInt, ShortStr
 from fog_coordinator.state.serving.machines import MachinePlacement
 from fog_coordinator.state.serving.memory import NodeMemory, need_of_all, need_of_any, two_sessions_bytes
 from fog_coordinator.state.serving.rollout import Rollout
@@ -29,13 +28,13 @@ class ServedVersion(Struct, frozen=True):
 
     version: NonNegativeInt
     export: Export
-    scales: Annotated[dict[Id, Scale], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    scales: FleetItemsBy[Id, Scale] = {}
     """Each node's input normalisation, if every node has its own (`Signature.own_scale`)."""
     adopted_view: NonNegativeInt = 0
     """0 if this comes from the model registry. If the coordinator lost its database and recovered this from a node, it
     is the version of that node's table of where the job's tasks run. The node with the newest table wins.
     """
-    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
+    exits: Items[EarlyExit] = ()
     """The rules by which a confident prediction skips the model's later blocks."""
     is_built_in: bool | UnsetType = UNSET
     """Whether foglearn wrote the graph, from a model of its own. It is unset until the registry has told."""
@@ -68,17 +67,15 @@ class ServingJobState(Struct):
     active: ServedVersion
     rollout: Rollout | None = None
     """The current or most recent rollout."""
-    other_versions: Annotated[dict[NonNegativeInt, ServedVersion], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="others"
-    )
+    other_versions: FleetItemsBy[NonNegativeInt, ServedVersion] = field(default={}, name="others")
     """The other versions that the rollout needs, by number."""
     split_state: SplitState | None = field(default=None, name="cutting")
     """How the model is run in blocks, or None if each node runs the model's full file."""
-    memory: Annotated[dict[Id, NodeMemory], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    drift_acceptances: Annotated[dict[Id, SentAcceptance], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    memory: FleetItemsBy[Id, NodeMemory] = {}
+    drift_acceptances: FleetItemsBy[Id, SentAcceptance] = {}
     """The last acceptance that each node was sent."""
     machines: MachinePlacement = field(default_factory=MachinePlacement)
-    refitted_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] | None = None
+    refitted_nodes: FleetItems[Id] | None = None
     """The nodes that have refitted since a restore lost its served version. It is None without such a loss."""
 
     @property

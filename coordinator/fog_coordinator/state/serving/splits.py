@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Struct, field
 
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, Task, Text
+from fog_common.wire.types import MAX_ITEMS, Finite, FleetItemsBy, ItemsBy, NonNegativeFloat, NonNegativeInt, Task, Text
 from fog_coordinator.planning.hysteresis import Hysteresis
 from fog_learning.serving.inference.split_settings import (
     AUTO,
@@ -78,7 +78,7 @@ class EntryCuts(Struct):
 
     helpers: Annotated[list[Task], Meta(max_length=MAX_ITEMS)] = []
     """The helpers that the entry may use, in the order in which rows pass through them."""
-    versions: Annotated[dict[NonNegativeInt, CutChoice], Meta(max_length=MAX_ITEMS)] = {}
+    versions: ItemsBy[NonNegativeInt, CutChoice] = {}
 
 
 class HelperIndex:
@@ -117,10 +117,8 @@ class SplitState(Struct, dict=True):
 
     plan: CutKeys
     """The user's settings for splitting, from the job file."""
-    entries: Annotated[dict[Task, EntryCuts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
-    capacities: Annotated[dict[Task, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
-        default={}, name="rooms"
-    )
+    entries: FleetItemsBy[Task, EntryCuts] = {}
+    capacities: FleetItemsBy[Task, NonNegativeInt] = field(default={}, name="rooms")
     """The bytes of memory that each task's node had for blocks when the last chain was first chosen."""
 
     @cached_property
