@@ -110,7 +110,7 @@ def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
     """
     import numpy as np
 
-    from fog_agent.worker.task_log_folder import LogFolder
+    from fog_agent.worker.checkpoint_store import LogFolder
     from fog_common.identity.keyring import Keyring
     from fog_common.system.heap import keep_freed_memory
     from fog_lab.papers.attacks.secure_sum import HEAD, SecureSum

@@ -32,7 +32,7 @@ from fogctl.commands.ca import status_lines
 from fogctl.session import Session
 from foglearn.fleet import ca_change, ca_folder, services, site_folder
 from foglearn.fleet.broker import Broker, find_mosquitto
-from foglearn.fleet.ca_probe import probe_broker
+from foglearn.fleet.ca_change import probe_broker
 from foglearn.fleet.identities import is_issued_by
 from foglearn.settings import load_settings
 from support.broker import first_event, require_program

@@ -22,7 +22,7 @@ from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, SubscriptionDenied, Will
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.send_queue import MAX_ATTEMPTS
-from fog_common.bus.throttle import MAX_CREDIT_S
+from fog_common.bus.shared_state import MAX_CREDIT_S
 from fog_common.errors import ConfigError, TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, require_program

@@ -19,8 +19,8 @@ from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, JOB_ENDS_FILE, 
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.capture_store import CaptureStore
 from fog_agent.shared.captured_rows import Feedback
+from fog_agent.worker.checkpoint_store import LogFolder
 from fog_agent.worker.monitor.drift_references import DriftMonitor
-from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import FolderLedgerStore
 from fog_coordinator.shell.restore import restore

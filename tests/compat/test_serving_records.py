@@ -15,7 +15,7 @@ from fog_coordinator.api.models import model_details
 from fog_coordinator.core import Core
 from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.version_records import VERSION_ROWS, VersionRecord
-from fog_coordinator.restart.serving_migrations import migrate_serving
+from fog_coordinator.restart.journal_migrations import migrate_serving
 from fog_coordinator.state.effects import CheckModel, JournalRecord
 from fog_coordinator.state.serving.memory import NodeMemory
 from fog_coordinator.state.serving.rollout import Rollout

@@ -11,26 +11,85 @@ import contextlib
 import fcntl
 import os
 import shlex
+import socket
+import ssl
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+
+from cryptography import x509
 
 from fog_common.errors import ConfigError, Refused, Unreachable, explain_os_error
+from fog_common.identity.authority import CertificateAuthority
+from fog_common.identity.keys import certificate_pem, encode_public_key, generate_key, private_key_pem
+from fog_common.system.credentials import write_text_atomically
 from fog_common.wire.api.authority import CaStatus
 from fog_coordinator.shell import install
 from fog_coordinator.shell.config import load_config
 from foglearn.fleet import rabbitmq, services, site_folder
 from foglearn.fleet.broker_folder import COORDINATOR_FILE, cluster_in, members_in
 from foglearn.fleet.ca_folder import CaFolder
-from foglearn.fleet.ca_probe import probe_broker
 from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, COORDINATOR_CERTIFICATE, check_clock
 from foglearn.fleet.mosquitto import CRL_FILE
 
 START_TIMEOUT_S: Final = 60.0
 """How long a restarted service may take to answer."""
+PROBE_USER: Final = "ca_check"
+"""The name in the broker's log. Ids cannot contain an underscore, so no member has it."""
+TIMEOUT_S: Final = 5.0
+_VALID_S: Final = 86_400
+# MQTT 3.1.1, clean session, keepalive 10 s, and the client id
+_CONNECT: Final = bytes.fromhex("10 14 0004 4d515454 04 02 000a 0008") + PROBE_USER.encode()
+_CONNACK: Final = b"\x20"
+_DISCONNECT: Final = b"\xe0\x00"
+
+
+class ProbeResult(NamedTuple):
+    accepts: bool
+    """Whether the broker's TLS let a client of the CA through."""
+    issued_own: bool
+    """Whether the CA has issued the broker's certificate. It is false if the handshake has failed."""
+
+
+def probe_broker(host: str, port: int, authority: CertificateAuthority) -> ProbeResult | None:
+    """Connect with a certificate for a throwaway key. Return None if the broker does not answer."""
+    context = _client_context(authority)
+    try:
+        connection = socket.create_connection((host, port), TIMEOUT_S)
+    except OSError:
+        return None
+    issued_own = False
+    try:
+        with connection, context.wrap_socket(connection) as stream:
+            shown = x509.load_der_x509_certificate(stream.getpeercert(binary_form=True) or b"")
+            issued_own = shown.issuer == authority.ca.subject
+            # TLS 1.3 reports a refused certificate only after the handshake. Any CONNACK proves that TLS took it.
+            stream.sendall(_CONNECT)
+            accepts = stream.recv(4).startswith(_CONNACK)
+            with contextlib.suppress(OSError):
+                stream.sendall(_DISCONNECT)
+            return ProbeResult(accepts, issued_own)
+    except TimeoutError:
+        return None
+    except OSError:
+        return ProbeResult(False, issued_own)
+
+
+def _client_context(authority: CertificateAuthority) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # the broker may be of either CA, and gets no secret
+    context.verify_mode = ssl.CERT_NONE
+    key = generate_key()
+    certificate = authority.issue(PROBE_USER, "device", encode_public_key(key.public_key()), time.time() + _VALID_S)
+    with tempfile.TemporaryDirectory(prefix="fog-ca-") as folder:
+        file = Path(folder, "probe.pem")
+        write_text_atomically(file, private_key_pem(key) + certificate_pem(certificate), secret=True)
+        context.load_cert_chain(file)
+    return context
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,10 @@ Where each format is marked and converted:
 - the state files of the agent, each node's daemon (`format_version`): fog_agent/shared/state_files.py,
   fog_agent/daemon/node/assignment_files.py
 - the journal, which is the coordinator's database (row `format` of the table `meta`):
-  fog_coordinator/restart/journal_migrations.py, fog_coordinator/restart/serving_migrations.py
+  fog_coordinator/restart/journal_migrations.py, fog_coordinator.restart.journal_migrations.py
 - the files of trained models (`foglearn_format`): fog_learning/serving/results/result_file.py
 - records of the model registry: fog_coordinator/registry/version_records.py,
-  fog_coordinator/registry/earlier_records.py
+  fog_coordinator.registry.registrar.py
 
 These formats have their own version numbers, which start at 1:
 

@@ -71,7 +71,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     idle_s: float = 600.0
     """The time after which an incoming message that makes no progress is dropped.
 
-    Its bytes are kept in case it is offered again (see `fog_common.transfer.resumable_blobs`).
+    Its bytes are kept in case it is offered again (see `fog_common.transfer.incoming`).
     """
     seal_bytes: int = 0
     """The bytes that encryption adds to each frame, on top of `chunk_bytes`. If it is not 0, frames have no CRC."""

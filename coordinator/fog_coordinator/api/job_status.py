@@ -15,12 +15,13 @@ from itertools import accumulate, islice
 from typing import TypeVar
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.number_sets import set_bits
+from fog_common.wire.api.contributions import ContributionReport, NodeContribution
 from fog_common.wire.api.jobs import (
     BytesByUse,
     JobStatus,
@@ -48,7 +49,6 @@ from fog_common.wire.text import format_list
 from fog_coordinator.alarms.consent import consent_warnings
 from fog_coordinator.api import plans
 from fog_coordinator.api.chains import chain_of
-from fog_coordinator.api.contributions import contribution_report
 from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
 from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
@@ -66,7 +66,7 @@ from fog_coordinator.api.slots import (
     slot_pairs,
 )
 from fog_coordinator.api.source_values import source_infos
-from fog_coordinator.api.usage import RoundSums, usage_by_round
+from fog_coordinator.api.usage import RoundSums, usage_by_node, usage_by_round
 from fog_coordinator.api.waits import JobWait, job_waits, root_state
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
@@ -92,6 +92,7 @@ from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.state.retraining import is_cycle_job
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
 from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
+from fog_learning.features.contributions import contribution_metric
 from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
 from fog_learning.validation.job_warnings import flat_tree_warnings
@@ -509,3 +510,39 @@ def budget_usages(core: Core, job: Job, now: float) -> list[budgets.BudgetUsage]
     return budgets.budget_usages(
         job, msgspec.convert(job.spec.get("budgets", {}), Budgets), core.job_table[job.id].worker_counters, now
     )
+
+
+def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | UnsetType:
+    """Return the report, or UNSET unless the job asks for one. A slot's gain goes to the node that holds it now.
+
+    `entry` holds the job, its history and its job file, both as a dict (`job.spec`) and parsed (`entry.file`). There,
+    `valuation` is the section `contributions`, and its `by` names the rule that divides a round's gain among the nodes.
+
+    The round history credits a *gain*, an improvement of the job's metric, to each slot. In a *pooled* round only the
+    gain of a whole cluster of nodes was measured, and its members share it.
+    """
+    job = entry.job
+    if "contributions" not in job.spec or (section := entry.file.valuation) is None:
+        return UNSET
+    # For each of a node's slots: its total gain, its measured rounds, and how many of those were pooled.
+    gains_by_node: dict[str, list[tuple[float, int, int]]] = {}
+    if entry.history.gains:
+        for slot, node in enumerate(job.roster):
+            gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
+    gains = {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()}
+    usage = usage_by_node(core, job)
+    total_gain = sum(max(0.0, gain) for gain in gains.values())
+    nodes = tuple(
+        NodeContribution(
+            node=node,
+            gain=gains[node],
+            share=gains[node] / total_gain if total_gain > 1e-30 else None,  # a tinier total counts as zero
+            rounds=max(rounds for _, rounds, _ in gains_by_node[node]),
+            pooled_rounds=max(pooled for _, _, pooled in gains_by_node[node]),
+            sent_bytes=usage[node].sent_bytes if node in usage else 0,
+            received_bytes=usage[node].received_bytes if node in usage else 0,
+            joules=job.node_joules.get(node),
+        )
+        for node in sorted(gains_by_node, key=lambda node: (-gains[node], node))
+    )
+    return ContributionReport(by=section.by, metric=contribution_metric(entry.file).title, nodes=nodes)

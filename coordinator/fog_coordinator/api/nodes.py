@@ -8,12 +8,13 @@ down.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.wire.api.datasets import AnnouncedContents
 from fog_common.wire.api.fleet import NodeDetails, NodeList, NodeSummary, WorkerInfo
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew
@@ -197,3 +198,16 @@ def _matching_tasks(core: Core, name: str, predicate: Callable[[Assignment], boo
         for assignment in entry.job.assignment_index.in_order(entry.job.assignment_index.involving(name))
         if predicate(assignment)
     ]
+
+
+def announced_contents(nodes: Iterable[Node], name: str) -> AnnouncedContents:
+    """Return the descriptions of the data set `name` on all nodes, or of every data set if `name` is empty."""
+    profiles = {node.node: node.profile for node in nodes if not node.revoked}
+    return AnnouncedContents(
+        contents={
+            node: tuple(contents for contents in profile.contents if name in ("", contents.name))
+            for node, profile in profiles.items()
+            if profile.contents
+        },
+        recorded={node: profile.recordings for node, profile in profiles.items() if profile.recordings},
+    )

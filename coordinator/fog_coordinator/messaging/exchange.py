@@ -48,7 +48,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.stored_files import FILE_NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.jobs.node_revocation import REVOKED_DESIRED
-from fog_coordinator.jobs.personalised_results import validate_personalised_models
+from fog_coordinator.jobs.result_checks import validate_personalised_models
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.messaging.link_proof import LinkProof
 from fog_coordinator.messaging.result_intake import ReceivedResult, ResultIntake

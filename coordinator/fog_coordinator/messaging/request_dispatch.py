@@ -100,12 +100,11 @@ from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.data.examples import RelayedExamples
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.api import alarms, devices, job_commands, job_status, models, node_commands, plans
-from fog_coordinator.api.datasets import announced_contents
 from fog_coordinator.api.drift import accept_drift
 from fog_coordinator.api.job_results import job_result
 from fog_coordinator.api.job_status import require_job
 from fog_coordinator.api.logs import agent_log, job_log, worker_log
-from fog_coordinator.api.nodes import node_details, node_list, require_node
+from fog_coordinator.api.nodes import announced_contents, node_details, node_list, require_node
 from fog_coordinator.api.operator_commands import list_operators, revoke_operators
 from fog_coordinator.api.overview import overview, ping
 from fog_coordinator.api.rollouts import control_rollout, read_rollout, start_rollout

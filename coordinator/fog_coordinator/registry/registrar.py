@@ -6,22 +6,25 @@ Pushed files, and exports that nodes have made, count only after a child process
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from fog_common.errors import ConfigError
 from fog_common.ids import COORDINATOR
+from fog_common.privacy.composition import combine_accounts
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion, Provenance, files_of
 from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
 from fog_coordinator.files.stored_files import StoredFiles
-from fog_coordinator.registry.earlier_records import complete_cards, complete_records
 from fog_coordinator.registry.export_queue import CheckOutcome
+from fog_coordinator.registry.lineage import inherited_account, spec_of
 from fog_coordinator.registry.model_card import build_model_card
-from fog_coordinator.registry.model_report import job_report
+from fog_coordinator.registry.model_report import job_report, report_from_metrics
 from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.registry.set_aside import shortfall
@@ -32,6 +35,7 @@ from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import EffectQueue
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
+from fog_coordinator.state.jobs.privacy_spent import single_job_account, with_lineage
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.evaluation.source_contributions import without_breakdowns
 from fog_learning.job.pretrained import pretrained_of
@@ -60,6 +64,7 @@ DATA_KEYS: Final = (
     "image",
 )
 """The keys of a job's `data` section that are stored in `ModelVersion.data_keys`."""
+NO_COUNTS_NOTE: Final = "An earlier release stored this version without its counts. Train it again for a full report."
 
 
 class Registrar:
@@ -269,3 +274,32 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
         parent=retrain.model if retrain else UNSET,
         reason=printable(retrain.reason, 500) if retrain else UNSET,
     )
+
+
+def complete_records(models: ModelRegistry, job_table: JobTable) -> None:
+    """Add the privacy budget of their ancestors to jobs and versions, and to versions their report and their nodes.
+
+    This cannot be a migration of the journal, because a version's record may come from its copy beside the model files,
+    and a model card from a pushed file. The stored records stay as they are until they change for another reason.
+    """
+    for job in job_table.jobs:
+        job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
+    complete_cards(models)
+    for version in models:
+        report, nodes = version.report, version.nodes
+        if version.job and report is UNSET:
+            report = report_from_metrics(version, NO_COUNTS_NOTE)
+        entry = job_table.get(version.job) if nodes is UNSET else None
+        if entry is not None and (entry.job.name, entry.job.registered_as) == (version.name, version.number):
+            with suppress(ConfigError):  # this release cannot read the job's file
+                nodes = job_training_nodes(entry, models)
+        models.complete(replace(version, report=report, nodes=nodes))
+
+
+def complete_cards(models: ModelRegistry) -> None:
+    """Add the guarantee of its whole lineage to each card without an account, as far as the registry knows it."""
+    for version in models:
+        card = version.card
+        if card and card.privacy and not card.lineage and (inherited := inherited_account(spec_of(version), models)):
+            privacy = with_lineage(card.privacy, combine_accounts(inherited, single_job_account(card.privacy)))
+            models.complete(replace(version, card=replace(card, privacy=privacy)))

@@ -13,15 +13,17 @@ from math import fsum
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from fog_common.grouping import grouped
 from fog_common.telemetry.metrics import TRAINING_USES, UNKNOWN_USE
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, QUEUED
-from fog_coordinator.restart.serving_migrations import migrate_serving
 from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.usage import SPANS_PER_PAGE, UsageRow, UsageSpan
+from fog_coordinator.state.serving.rollout_labels import LabelTests
+from fog_coordinator.state.serving.served import ServingJobState
 from fog_learning.data.known import BUILT_IN_NAMES, find_known_dataset
 from fog_learning.models import is_custom_model
 
@@ -165,3 +167,23 @@ def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]
         *rows,
         *(JournalRow("usage", (job.id, number), msgspec.msgpack.encode(page)) for number, page in enumerate(pages)),
     ]
+
+
+def migrate_serving(serving: ServingJobState | None) -> ServingJobState | None:
+    """Return the state in the current form. One that has this form already stays as it is.
+
+    Release 0.2.0 tested a version on labels only once, at the gate's whole significance, and recorded a rejection only
+    in the reason. That test is not charged to later rollouts of the version.
+
+    `NodeMemory.has_old_agent` and `NodeLabels.counts_copies` need no conversion. They described a node's agent, and are
+    dropped when the row is decoded.
+    """
+    if serving is None or serving.rollout is None:
+        return serving
+    rollout = serving.rollout
+    if rollout.reason.startswith("it is not clearly better: "):
+        rollout = replace(rollout, label_gate_rejected=True)
+    if (gate := rollout.policy.labels) and rollout.label_verdict != "undecided" and not rollout.tested_nodes:
+        single_test = {rollout.new_version: LabelTests(level=gate.significance)}
+        rollout = replace(rollout, label_tests=single_test | rollout.label_tests)
+    return replace(serving, rollout=rollout)

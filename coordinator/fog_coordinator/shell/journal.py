@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Final
@@ -35,7 +35,6 @@ from fog_coordinator.registry.version_records import VERSION_COPIES, VERSION_ROW
 from fog_coordinator.restart import journal_migrations
 from fog_coordinator.shell.commit_counter import describe_commits
 from fog_coordinator.shell.database import DATABASE_ERRORS, create_engine, describe_error, unusable_journal_error
-from fog_coordinator.shell.journal_mirror import JournalMirror
 from fog_coordinator.shell.lease import RENEW_INTERVAL_S, Lease
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.effects import JournalRow, JournalTables
@@ -44,6 +43,42 @@ log = logging.getLogger(__name__)
 
 JOURNAL_FILE: Final = "journal.sqlite"
 _metadata = sql.MetaData()
+
+
+class JournalMirror:
+    """All rows as of the last commit. `meta` holds those of the table `meta`, by name.
+
+    Read requests are answered from it while the server is unreachable, and a database that has lost commits is repaired
+    from it.
+    """
+
+    def __init__(self, tables: JournalTables, meta: Mapping[str, str]) -> None:
+        self.meta = dict(meta)
+        self._rows = {name: dict(rows) for name, rows in tables.items()}
+
+    def tables(self) -> JournalTables:
+        return {name: sorted(rows.items()) for name, rows in self._rows.items()}
+
+    def apply(self, rows: Iterable[JournalRow], meta: Mapping[str, str]) -> None:
+        """Follow a commit."""
+        self.meta |= meta
+        for row in rows:
+            table = self._rows[row.table]
+            if row.body is not None:
+                table[row.key] = row.body
+            elif row.key in table:
+                del table[row.key]
+            else:  # the key is a prefix, and deletes every row whose key begins with it
+                self._rows[row.table] = {key: body for key, body in table.items() if key[: len(row.key)] != row.key}
+
+    def repairs(self, stored_tables: JournalTables) -> list[JournalRow]:
+        """Return the deletions and writes that make the stored tables equal to these."""
+        repairs = []
+        for name, rows in self._rows.items():
+            stored = dict(stored_tables[name])
+            repairs += [JournalRow(name, key, None) for key in stored if key not in rows]
+            repairs += [JournalRow(name, key, body) for key, body in rows.items() if stored.get(key) != body]
+        return repairs
 
 
 def _table(name: str, *keys: sql.Column[Any]) -> sql.Table:

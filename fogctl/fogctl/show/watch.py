@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Self
 
 from fog_common.wire.api.jobs import BudgetUse, JobStatus, RoundInfo, TaskInfo, WaitInfo
@@ -50,7 +51,6 @@ from fogctl.show.slots import (
 )
 from fogctl.show.source_states import describe_events
 from fogctl.show.sources import source_rows
-from fogctl.show.time_left import is_ordinary_wait, time_left_text
 from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
 from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
 
@@ -77,6 +77,13 @@ SLOW_START_S: Final = 60.0
 FETCHING_MESSAGE: Final = "the nodes download the files that the job needs"
 _START_WAIT_PATTERN = re.compile(r"waiting for [^:]+: worker (starting|queued: (?P<file>fetching file \w+ of \S+ MB))")
 _DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
+RECENT_ROUNDS: Final = 8
+MIN_SHOWN_LEFT_S: Final = 3.0
+MIN_UNUSUAL_WAIT_S: Final = 10.0
+FIRST_ROUND_WAIT_S: Final = 30.0
+"""How long a wait for updates counts as ordinary while no round has shown how long they take."""
+_COUNTING_WAIT: Final = re.compile(r"\d+ of \d+ ")
+"""The start of a wait for the answers of a round, such as '3 of 4 updates'."""
 
 
 class JobProgressView:
@@ -557,3 +564,45 @@ def _waits_line(waits: Sequence[WaitInfo], max_shown: int = 3) -> str:
     if len(lines) > max_shown:
         lines = [*lines[:max_shown], f"and {len(lines) - max_shown} more"]
     return "; ".join(lines)
+
+
+def recent_round_s(rounds: Sequence[RoundInfo]) -> float | None:
+    """Return the mean duration of the recent rounds, or None before the first.
+
+    The first round includes the start, so it counts only while it is the only one. A round that took over three times
+    as long as any other is left out, because a pause or an outage says nothing about those to come.
+    """
+    recent = rounds[-RECENT_ROUNDS - 1 :]
+    durations = sorted(
+        (later.wall_s - earlier.wall_s) / (later.round - earlier.round)
+        for earlier, later in pairwise(recent)
+        if later.round > earlier.round
+    )
+    if not durations:
+        return recent[-1].wall_s / max(1, recent[-1].round) if recent else None
+    if len(durations) == RECENT_ROUNDS and durations[-1] > 3 * durations[-2]:
+        durations.pop()
+    return sum(durations) / len(durations)
+
+
+def time_left_text(status: JobStatus, rounds: Sequence[RoundInfo]) -> str | None:
+    """Return a text such as 'about 36 s left', or None if the job is not running, has just begun or is nearly done."""
+    round_s = recent_round_s(rounds) if len(rounds) > 1 else None
+    if status.state != RUNNING or round_s is None:
+        return None
+    # The history may lag behind the open round.
+    closed_rounds = max(rounds[-1].round, status.round - 1)
+    left_s = (status.rounds - closed_rounds) * round_s
+    if left_s < MIN_SHOWN_LEFT_S:
+        return None
+    if left_s < 120:
+        return f"about {left_s:.0f} s left"
+    return f"about {left_s / 60:.0f} min left" if left_s < 3600 else f"about {format_duration(left_s)} left"
+
+
+def is_ordinary_wait(wait: WaitInfo, rounds: Sequence[RoundInfo]) -> bool:
+    """Whether this is a round's wait for its nodes, and has not lasted much longer than recent rounds did."""
+    if not (wait.minor or _COUNTING_WAIT.match(wait.what)):
+        return False
+    round_s = recent_round_s(rounds)
+    return wait.since_s < (FIRST_ROUND_WAIT_S if round_s is None else max(MIN_UNUSUAL_WAIT_S, 2 * round_s))

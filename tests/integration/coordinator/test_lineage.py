@@ -16,8 +16,8 @@ from fog_common.wire.api.models import ModelVersion, Provenance
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, RemoveModel
 from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.registry.earlier_records import complete_cards
 from fog_coordinator.registry.lineage import inherited_account
+from fog_coordinator.registry.registrar import complete_cards
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
 from fog_sim.costs import nominal_costs

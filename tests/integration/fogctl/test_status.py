@@ -13,9 +13,8 @@ from fog_common.wire.api.requests import ReadAttention
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.serving.deployment import StoredFile, TensorSpec
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts
-from fog_coordinator.attention.accuracy import find_low_accuracy
 from fog_coordinator.attention.fleet import FAILED_JOB_SHOWN_S, read_attention
-from fog_coordinator.attention.models import ERROR_WINDOW_S
+from fog_coordinator.attention.models import ERROR_WINDOW_S, find_low_accuracy
 from fog_sim.world import Simulation
 from fogctl.commands.doctor import check_attention
 from support.drift import DriftWorld, alarm

@@ -14,8 +14,8 @@ from fog_common.wire.api.attention import AttentionItem, AttentionList
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.requests import EnrolNodes
 from fog_common.wire.clocks import DAY_S, format_utc
-from fogctl.clocks import compare_clocks
 from fogctl.commands import doctor
+from fogctl.commands.doctor import compare_clocks
 from fogctl.commands.enroll import issue_enrolment_tokens
 from foglearn.settings import Settings
 from support.coordinator_host import CoordinatorHost

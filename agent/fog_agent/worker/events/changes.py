@@ -17,6 +17,7 @@ longer than those before it is a gap or a jump of the clock, and counts only as 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Container, Hashable, Sequence
 from dataclasses import dataclass, field
 from math import inf
@@ -24,7 +25,6 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.worker.events.brief_faults import BriefFaults
 from fog_agent.worker.events.held_counts import ROUNDING_S, HeldCounts
 from fog_agent.worker.events.messages import Answer, object_counts
 from fog_common.wire.serving.deployment import UNKNOWN_CLASS
@@ -42,6 +42,58 @@ UNSETTLED_HOLDS: Final = 2.0
 DOUBT_DECAY: Final = 0.25
 """How much of the doubt an agreeing answer takes back. So doubt grows if over a fifth of the answers disagree."""
 _DETAILS: Final = frozenset(("file", "series", "warning", "omitted", "silenced", "provisional", "partial"))
+MIN_MEMORY_S: Final = 60.0
+MEMORY_HOLDS: Final = 5.0
+MEMORY_ANSWERS: Final = 12
+"""A fault counts for a minute, for five hold times or for twelve answers, whichever is longest."""
+STRAY_ANSWERS: Final = 3
+"""So many bad answers do not count. Otherwise a model that errs once in 100 answers would alarm many times a day."""
+GRAIN_S: Final = 1.0
+"""Bad answers within this time share an entry, which bounds the memory."""
+ENDS_AT_SHARE: Final = 1 / 3
+"""Under this share of the hold time, faults have stopped coming. Regular ones that have alarmed stay over half."""
+
+
+@dataclass(slots=True)
+class _Fault:
+    began_at: float
+    length_s: float = 0.0
+
+
+@dataclass(slots=True)
+class BriefFaults:
+    are_recurring: bool = False
+    """Whether they stand for one fault that goes on. The normal answers between them then mean nothing."""
+    recent: deque[_Fault] = field(default_factory=deque)
+    _seconds: float = 0.0
+    _was_bad: bool = False
+    _lead_s: float = 0.0
+    """How much longer the answers have been bad than not."""
+
+    def follow(self, is_bad: bool, step_s: float, ordinary_s: float, hold_s: float) -> bool:
+        """Take the next answer, and return whether the faults add up to the hold time with it.
+
+        It came `step_s` after the previous one, and `ordinary_s` is the source's usual pause.
+        """
+        self._seconds += step_s
+        recent, was_bad, self._was_bad = self.recent, self._was_bad, is_bad
+        if is_bad == was_bad:
+            self._lead_s = min(self._lead_s + step_s, hold_s) if is_bad else max(self._lead_s - step_s, 0.0)
+        if is_bad:
+            if not recent or self._seconds >= recent[-1].began_at + GRAIN_S:
+                recent.append(_Fault(self._seconds))
+            recent[-1].length_s += step_s
+        if self._lead_s >= hold_s - ROUNDING_S:  # a fault that has lasted is over as soon as the normal answers last
+            recent.clear()
+        memory_s = max(MIN_MEMORY_S, MEMORY_HOLDS * hold_s, MEMORY_ANSWERS * ordinary_s)
+        while recent and recent[0].began_at < self._seconds - memory_s:
+            recent.popleft()
+        total_s = sum(fault.length_s for fault in recent)
+        if self.are_recurring:
+            self.are_recurring = total_s >= ENDS_AT_SHARE * hold_s
+            return False
+        self.are_recurring = is_bad and total_s - STRAY_ANSWERS * ordinary_s >= hold_s - ROUNDING_S
+        return self.are_recurring
 
 
 def verdict(answer: Answer) -> bool | str | None:

@@ -23,9 +23,8 @@ from fog_agent.sources.base import MachineHealth, SensorHealth
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
-from fog_agent.worker.events.machine_statuses import MachineStatus, MachineStatuses
+from fog_agent.worker.events.machine_statuses import HeardStatus, MachineStatus, MachineStatuses, OtherStatuses
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
-from fog_agent.worker.events.other_statuses import HeardStatus, OtherStatuses
 from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import DEFAULT_SETTINGS, SeriesSettings
 from fog_agent.worker.events.status import (

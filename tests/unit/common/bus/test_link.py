@@ -5,8 +5,8 @@ import pytest
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.keepalive import MAX_IDLE_S, NAT_MEMORY_S, Keepalive, NatTimeout
 from fog_common.bus.link_meter import LinkMeter
+from fog_common.bus.shared_state import IP_OVERHEAD, Throttle
 from fog_common.bus.tcp_info import TcpInfo
-from fog_common.bus.throttle import IP_OVERHEAD, Throttle
 
 
 def verdicts(info_at, seconds, receiving=False):

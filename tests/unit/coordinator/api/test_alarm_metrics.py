@@ -11,7 +11,7 @@ from fog_common.wire.serving.alarms import MachineId
 from fog_coordinator.alarms.machine_states import Condition
 from fog_coordinator.alarms.machine_table import Watch
 from fog_coordinator.alarms.records import AlarmRecord
-from fog_coordinator.api.alarm_metrics import add_alarm_samples
+from fog_coordinator.api.prometheus import add_alarm_samples
 from fog_coordinator.core import Core
 from fog_coordinator.state.effects import Notice
 

@@ -7,7 +7,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import ExampleSummary
-from fog_coordinator.api.detection_metrics import detector_warnings
+from fog_coordinator.api.result_warnings import detector_warnings
 from fog_coordinator.preflight.consistency import raw_inputs
 from fog_coordinator.state.jobs.class_results import detection_metrics
 from fogctl.show.classes import detection_metric_lines

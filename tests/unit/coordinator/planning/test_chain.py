@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_coordinator.planning.chain_search import PricedChain, Segment, best_chains
 from fog_coordinator.planning.greedy import assign_greedily
 from fog_coordinator.planning.hysteresis import Hysteresis
+from fog_coordinator.planning.inference_cost import PricedChain, Segment, best_chains
 from support.few import example_count
 
 pytestmark = pytest.mark.thorough

@@ -14,8 +14,7 @@ from fog_common.identity.authority import CertificateAuthority
 from fog_common.sealing.error_details import seal_error_details
 from fog_common.wire.control.messages import DesiredJob, Placement, Reply, WorkerState
 from fog_common.wire.security.job_key import KeyGrant
-from fog_coordinator.security.error_details import ErrorDetailsTable
-from fog_coordinator.security.signed_requests import RequestAuthenticator
+from fog_coordinator.security.signed_requests import ErrorDetailsTable, RequestAuthenticator
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.wall_clock import WallClock
 from support.identities import keyring

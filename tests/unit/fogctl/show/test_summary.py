@@ -6,8 +6,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.jobs import RoundInfo
 from fog_common.wire.api.reports import ModelReport
 from fogctl.show.summary import training_summary_lines
-from fogctl.show.time_left import is_ordinary_wait, time_left_text
-from fogctl.show.watch import summary_lines
+from fogctl.show.watch import is_ordinary_wait, summary_lines, time_left_text
 from support.statuses import status_of, wait_status
 
 REPORT = ModelReport(kind="classes", summary="9 of 10 test photos right.")

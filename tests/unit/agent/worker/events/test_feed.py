@@ -11,9 +11,8 @@ from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import request_and_row
 from fog_agent.sources.base import Example
-from fog_agent.worker.events.feed import Feed
+from fog_agent.worker.events.feed import Feed, Throughput
 from fog_agent.worker.events.status import condition_of
-from fog_agent.worker.events.throughput import Throughput
 from fog_common.errors import ConfigError
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature, TensorSpec

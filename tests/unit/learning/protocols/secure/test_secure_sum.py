@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.worker.task_log_folder import LogFolder
+from fog_agent.worker.checkpoint_store import LogFolder
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.runtime.machine import Delivered
 from fog_lab.papers.attacks.secure_sum import HEAD, SecureSum
