@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from math import isfinite
 from typing import Any, Final
 
 import numpy as np
@@ -12,13 +13,13 @@ import numpy as np
 from fog_agent.worker.alarms.causes import TypicalCauses
 from fog_agent.worker.alarms.episodes import Episodes, Finding, LiveEpisode
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
-from fog_common.wire.data.baselines import LearnedMachine
+from fog_common.wire.data.baselines import CAUSE_COLUMNS_OUTPUT, CAUSE_VALUES_OUTPUT, LearnedMachine
 from fog_common.wire.serving.alarms import MIN_JOIN_S, MachineId
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.data.series.timeline import format_time
-from fog_learning.serving.inference.baseline_answers import CLEAR_RATIO, baseline_answers
+from fog_learning.serving.inference.baseline_answers import CLEAR_RATIO, MIN_CAUSE_SHARE, baseline_answers
 from fog_learning.sums.baseline.outputs import LongWindow
 from foglearn.log_replay.stored_log import StoredLog, StoredSeries
 
@@ -128,7 +129,7 @@ class SeriesReplay:
             yield self._describe(span) | {"caught": bool(by_its_end > before)}
 
     def _follow(self, ends: GroupRows, outputs: Outputs) -> None:
-        """Apply the deadband to `outputs`, and give them to the episodes of a node that has no hold time."""
+        """Apply the deadband to `outputs`, and keep what the report and the drawing need of them."""
         scores, is_above = outputs[SCORE_OUTPUT], outputs[ANOMALY_OUTPUT]
         is_decisive = np.append(True, is_above | (scores < CLEAR_RATIO))
         states = np.append(self._is_in_deadband, is_above)[np.flatnonzero(is_decisive)[is_decisive.cumsum() - 1]]
@@ -137,34 +138,45 @@ class SeriesReplay:
         self._is_in_deadband = bool(states[-1])
         self.windows, self.anomalies = self.windows + len(scores), self.anomalies + int(is_anomaly.sum())
         self.ratios.append(thinned(ends.times, scores, self.series.rows // self._windowing.step))
+        self._join(ends, outputs, np.flatnonzero(states[:-1] | is_anomaly))
 
+    def _join(self, ends: GroupRows, outputs: Outputs, index: Array) -> None:
+        """Give the anomalies, and the answer after each, to the episodes of a node that has no hold time."""
         times, span_s = ends.times, max(self.machine.long_rows, self._windowing.length) * (self._windowing.period or 1)
         if not self.has_timestamps:  # then only the model's own span joins recurrences
             times, span_s = times * MIN_JOIN_S / span_s, MIN_JOIN_S
         last_time, last_at, last_run = self._last_answer or (times[0], 1.0, 0)
         steady = np.append(last_at, abs(np.diff(times, prepend=last_time))).cumsum()
         self._last_answer = times[-1], steady[-1], ends.runs[-1]
-        index = np.flatnonzero(states[:-1] | is_anomaly)  # other answers change no episode
+        columns = outputs[CAUSE_COLUMNS_OUTPUT].clip(0, len(self.is_needed) - 1)
+        is_slight = outputs[CAUSE_VALUES_OUTPUT][..., :2].sum(-1) < MIN_CAUSE_SHARE
+        blamed = np.array(self._signature.features, object)[np.where(is_slight, columns[:, :1], columns)[index]]
         is_after_gap = np.diff(ends.runs, prepend=last_run) != 0
-        columns = (each[index].tolist() for each in (steady, steady[1:], is_after_gap, ends.rows, ends.times))
-        for answer, before, at, follows_gap, row, time in zip(self._fields(outputs, index), *columns, strict=True):
+        arrays = (outputs[ANOMALY_OUTPUT], outputs[SCORE_OUTPUT], is_after_gap, ends.rows, ends.times)
+        answers = zip(index.tolist(), blamed.tolist(), *(each[index].tolist() for each in arrays), strict=True)
+        self.blame.update(blamed[:, 0])
+        alarm = None
+        for place, names, is_bad, score, follows_gap, row, time in answers:
             if follows_gap:
-                self._episodes.interrupt(before)
-            names = tuple(cause["quantity"] for cause in answer["causes"])
-            finding = Finding(answer["anomaly"], answer["ratio"], names)
-            self._episodes.on_answer(at, "anomaly", finding)
-            if not finding.is_bad:
-                self._episodes.end(at)
-                self._episodes.drop_over(at)
-                continue
-            live, _, is_peak, _ = self._episodes.on_alarm(at, "anomaly", finding, span_s)
-            if (alarm := self._alarms.get(live.episode.key)) is None:
-                alarm = self._alarms[live.episode.key] = _Alarm(live, Span(row, row, time, time))
-            alarm.span.last, alarm.span.end, alarm.peak = row, time, max(alarm.peak, finding.ratio or 0.0)
-            alarm.causes.add(finding.ratio, answer["causes"], is_peak)
-            self.blame.update(names)
+                self._episodes.interrupt(steady[place])
+            # Most answers of a long alarm only prolong it.
+            if not (is_bad and alarm and alarm.live.is_no_news(score, names) and alarm.causes.skips()):
+                (answer,) = self._fields(outputs, slice(place, place + 1))
+                ratio, at, causes = answer["ratio"], steady[place + 1].item(), answer["causes"]
+                finding = Finding(is_bad, ratio, tuple(cause["quantity"] for cause in causes))
+                growth = self._episodes.on_answer(
+                    at, "anomaly", finding, finding if is_bad else None, not is_bad, span_s
+                )
+                if growth is None:
+                    self._episodes.drop_over(at)
+                    continue
+                alarm = self._alarms.setdefault(
+                    growth.live.episode.key, _Alarm(growth.live, Span(row, row, time, time))
+                )
+                alarm.causes.add(ratio, causes, growth.is_peak)
+            alarm.span.last, alarm.span.end, alarm.peak = row, time, max(alarm.peak, score if isfinite(score) else 0.0)
 
-    def _fields(self, outputs: Outputs, index: Array | slice) -> Iterator[dict[str, Any]]:
+    def _fields(self, outputs: Outputs, index: slice) -> Iterator[dict[str, Any]]:
         return baseline_answers(self._signature, {name: each[index].tobytes() for name, each in outputs.items()})
 
     def _time_texts(self, times: Array) -> list[str]:

@@ -16,6 +16,12 @@ class TypicalCauses:
         self._answers: list[tuple[float, Causes]] = []
         self._count, self._stride = 0, 1
 
+    def skips(self) -> bool:
+        """Count an answer that is no peak, unless the sample needs it."""
+        is_skipped = bool((self._count + 1) % self._stride)
+        self._count += is_skipped
+        return is_skipped
+
     def add(self, ratio: float | None, causes: Causes, is_peak: bool) -> bool:
         """Return whether the sample has changed."""
         self._count += 1

@@ -93,6 +93,11 @@ class LiveEpisode(Struct):
             self.alike_at = at
         return ratio > 1 and is_closed and at > min(self.remind_at, self.alike_at + join_s(self.episode.span_s))
 
+    def is_no_news(self, ratio: float, causes: Collection[str]) -> bool:
+        """Whether an anomaly with no other causes than these leaves it as it is, unless it has a verdict."""
+        peak, known = self.episode.peak or 0.0, self.episode.causes
+        return self.phase == "ongoing" and ratio <= PEAK_STEP * peak and {*known}.issuperset(causes)
+
     def may_recur(self, at: float) -> bool:
         return self.episode.ended_at is None or at <= self.episode.ended_at + join_s(self.episode.span_s)
 
@@ -131,35 +136,19 @@ class Episodes:
                     was_going_on = True
         return was_going_on
 
-    def on_answer(self, at: float, kind: EpisodeKind, finding: Finding) -> None:
-        """End the episode if this is another fault. Neither a verdict nor a long time without answers may hide one."""
-        if (live := self.ongoing(kind)) is None:
-            return
-        episode, is_closed = live.episode, live.episode.key in self.closed
-        goes_on = finding.is_bad and have_same_cause(episode.causes, finding.causes)
-        earliest, latest = live.unseen_since
-        if live.phase == "interrupted" and at > earliest + join_s(episode.span_s) + episode.span_s:
-            live.move("end", ended_at=at if goes_on else min(at, latest))
-        elif finding.is_bad and (
-            (is_closed and not goes_on and (finding.ratio or 1) >= 1)
-            or (finding.ratio and live.has_become_another(at, finding.ratio, is_closed))
-        ):
-            live.move("end", ended_at=at)
-        elif live.phase == "interrupted":
-            live.move("confirm")  # the coordinator may have taken it for ended
+    def on_answer(
+        self, at: float, kind: EpisodeKind, finding: Finding, alarming: Finding | None, ends: bool, span_s: float
+    ) -> Growth | None:
+        """Take each answer of the machine.
 
-    def on_alarm(self, at: float, kind: EpisodeKind, finding: Finding, span_s: float) -> Growth:
-        """Take a bad answer that has outlasted the hold time."""
-        ongoing = self.ongoing(kind)
-        live = ongoing or self._begin(at, kind, finding.causes)
-        old = live.episode
-        is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
-        merged = (*finding.causes, *old.causes) if is_peak else (*old.causes, *finding.causes)
-        causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
-        if has_changed := not ongoing or is_peak or causes != old.causes:
-            peak = {"peak": finding.ratio, "peak_at": at} if is_peak else {}
-            live.move("confirm", causes=causes, span_s=max(old.span_s, round(span_s, 1)), **peak)
-        return Growth(live, not ongoing, is_peak, has_changed)
+        Args:
+            alarming: A bad answer that has outlasted the hold time. Without a hold time, each bad one has.
+            ends: Whether what went on before is over.
+        """
+        self._end_if_another(at, kind, finding)
+        if ends:
+            self.end(at, FROM_MODEL)
+        return alarming and self._grow(at, kind, alarming, span_s)
 
     def on_outage(self, since: float, reason: str) -> None:
         outage = self.ongoing("unwatched")
@@ -180,6 +169,35 @@ class Episodes:
     def drop_over(self, at: float, but: Collection[str] = ()) -> None:
         """Forget those that cannot recur."""
         self.live = [live for live in self.live if live.may_recur(at) or live.episode.key in but]
+
+    def _end_if_another(self, at: float, kind: EpisodeKind, finding: Finding) -> None:
+        """Neither a verdict nor a long time without answers may hide another fault."""
+        if (live := self.ongoing(kind)) is None:
+            return
+        episode, is_closed = live.episode, live.episode.key in self.closed
+        goes_on = finding.is_bad and have_same_cause(episode.causes, finding.causes)
+        earliest, latest = live.unseen_since
+        if live.phase == "interrupted" and at > earliest + join_s(episode.span_s) + episode.span_s:
+            live.move("end", ended_at=at if goes_on else min(at, latest))
+        elif finding.is_bad and (
+            (is_closed and not goes_on and (finding.ratio or 1) >= 1)
+            or (finding.ratio and live.has_become_another(at, finding.ratio, is_closed))
+        ):
+            live.move("end", ended_at=at)
+        elif live.phase == "interrupted":
+            live.move("confirm")  # the coordinator may have taken it for ended
+
+    def _grow(self, at: float, kind: EpisodeKind, finding: Finding, span_s: float) -> Growth:
+        ongoing = self.ongoing(kind)
+        live = ongoing or self._begin(at, kind, finding.causes)
+        old = live.episode
+        is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
+        merged = (*finding.causes, *old.causes) if is_peak else (*old.causes, *finding.causes)
+        causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
+        if has_changed := not ongoing or is_peak or causes != old.causes:
+            peak = {"peak": finding.ratio, "peak_at": at} if is_peak else {}
+            live.move("confirm", causes=causes, span_s=max(old.span_s, round(span_s, 1)), **peak)
+        return Growth(live, not ongoing, is_peak, has_changed)
 
     def _is_learned(self, live: LiveEpisode, learned: LearnedMachine) -> bool:
         key, then, now = live.episode.key, live.origin, self._origin

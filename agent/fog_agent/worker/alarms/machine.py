@@ -100,13 +100,12 @@ class WatchedMachine:
         if finding is None:
             return
         self._hold(Observation(example, answer, finding), observer)
-        if self._signal is not None:
-            self.episodes.on_answer(at, observer.kind, finding)
-        if self._signal is False or self._rules.judges_items:
-            self.episodes.end(at, FROM_MODEL)
-        if self._signal and (seen := self._strongest):
+        if self._signal is None:
+            return
+        seen, ends = self._strongest if self._signal else None, not self._signal or self._rules.judges_items
+        growth = self.episodes.on_answer(at, observer.kind, finding, seen and seen.finding, ends, self._span_s)
+        if seen and growth:
             self._strongest = None
-            growth = self.episodes.on_alarm(at, observer.kind, seen.finding, self._span_s)
             if self._rules.keeps_evidence:
                 self.evidence.add_alarm(at, growth, seen, observer, self._settings.threshold)
 

@@ -10,8 +10,7 @@ from fog_common.wire.serving.alarms import MachineId
 
 def alarm(episodes, at, cause="flow"):
     finding = Finding(True, 5.0, (cause,))
-    episodes.on_answer(at, "anomaly", finding)
-    return episodes.on_alarm(at, "anomaly", finding, 10.0).live
+    return episodes.on_answer(at, "anomaly", finding, finding, False, 10.0).live
 
 
 @pytest.fixture
@@ -36,7 +35,7 @@ def test_an_episode_outlasts_only_a_short_interruption(episodes, at, phase):
     first = alarm(episodes, 1)
     episodes.interrupt(20)
     assert first.phase == "interrupted" and first.episode.ended_at is None
-    episodes.on_answer(at, "anomaly", Finding(True, 5.0, ("flow",)))
+    episodes.on_answer(at, "anomaly", Finding(True, 5.0, ("flow",)), None, False, 10.0)
     assert first.phase == phase
 
 
