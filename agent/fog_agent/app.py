@@ -88,7 +88,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = ()) -> int:
         probe_bytes=config.link_probe_kb * 1024,
         chunk_bytes=config.chunk_bytes,
         policy=config.policy,  # what the node's owner allows
-        # A node with a certificate takes only sealed (end-to-end encrypted) jobs, unless its owner opts out.
+        # A node with a certificate takes only sealed jobs, unless its owner opts out.
         sealed_only=config.identity is not None and not config.broker.insecure,
     )
     core = AgentCore(

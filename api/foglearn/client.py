@@ -206,7 +206,7 @@ class Client:
 
     def __enter__(self) -> Self:
         kinds = (self._reply_kind, self.bulk_kind, topics.files_kind(self.session))
-        # An address includes a site (a local network). Users always have that of the cloud.
+        # An address includes a site. Users always have that of the cloud.
         inbox = [
             topic_filter
             for kind in kinds

@@ -224,7 +224,7 @@ def run_simulation(
         parent_options = {"weights": parent.weight_files, "inherited": parent.inputs}
     started_at = time.perf_counter()
     job = job_from(spec, "the job")
-    # The fleet's "shape" is its list of nodes, each with a tier (such as edge or cloud) and a site (local network).
+    # The fleet's "shape" is its list of nodes, each with a tier and a site.
     if setting.topology:
         node_profiles = load_shape(Path(setting.topology))
     else:

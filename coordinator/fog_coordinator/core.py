@@ -503,7 +503,7 @@ class Core:
             self.ingress.remove_revoked(now)  # an adopted or resumed job may bring back an old table
         for job, nodes in self._fleet_state.take_jobs_to_reconcile(now):
             self.adoption.adopt_serving_tables(now, self.job_table[job.id])
-            # Nodes that have newly appeared get the job's free slots (numbered parts of its data).
+            # Nodes that have newly appeared get the job's free slots.
             self._watchdog.admit_newcomers(now, self.job_table[job.id])
             self._reconciler.reconcile(now, job, nodes)
         if self._payload_limits_due_at is not None and now >= self._payload_limits_due_at:

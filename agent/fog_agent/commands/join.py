@@ -82,7 +82,7 @@ def join(
         else:
             broker = stack.enter_context(one_time_broker(token))
             user = token.key.user
-            # The node has no site (group of nodes on one local network) yet, so it uses the coordinator's.
+            # The node has no site yet, so it uses the coordinator's.
             site = CLOUD_SITE
         # The name ends in the token's login name, which begins with "enrol_", so each token has its own pending key.
         pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -27,6 +26,7 @@ from fog_agent.sources.opening import open_source
 from fog_common.bus.tls import is_loopback
 from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
+from fog_common.system.threads import start_thread
 from fog_common.wire.text import format_list
 
 OPEN_TIMEOUT_S: Final = 20.0
@@ -179,7 +179,7 @@ def _start(check: Callable[[], Finding]) -> Future[Finding]:
         except Exception as error:
             future.set_exception(error)
 
-    threading.Thread(target=run, name="check", daemon=True).start()
+    start_thread("check", run)
     return future
 
 

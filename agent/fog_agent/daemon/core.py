@@ -850,7 +850,7 @@ class AgentCore:
 
     def _stats_refusal(self, query: StatsQuery) -> str | None:
         limits = self._supervisor.limits
-        # The answer is sealed (end-to-end encrypted) for the holder of the certificate in the request.
+        # The answer is sealed for the holder of the certificate in the request.
         if limits.sealed_only and not query.request.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
         return (

@@ -44,7 +44,7 @@ class AgentMessaging:
     """Encodes and decodes the messages on an agent's connection. The caller owns the core and takes its effects."""
 
     def __init__(self, fleet: str, core: AgentCore) -> None:
-        node, site = core.node, core.profile.site  # a site is a local network
+        node, site = core.node, core.profile.site
         self._core = core
         self._codec = ControlCodec(core.nonce)  # the nonce tells this run of the agent from others
         self._delta_writer = DeltaWriter()

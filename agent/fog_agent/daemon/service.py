@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -52,6 +51,7 @@ from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.system.sysfs import read_string
 from fog_common.system.systemd_notify import WatchdogNotifier, notify
+from fog_common.system.threads import start_thread
 from fog_common.wire.control.logs import LogChunk
 from fog_common.wire.control.messages import Heartbeat, Profile
 from fog_common.wire.data.contents import DatasetContents
@@ -386,9 +386,7 @@ class Daemon:
         if now >= self._next_expiry_at:
             self._next_expiry_at = now + CAPTURE_EXPIRY_INTERVAL_S
             if stored_models(self._state_dir.folder):
-                threading.Thread(
-                    target=expire_in_child, args=(self._state_dir.folder,), name="expire", daemon=True
-                ).start()
+                start_thread("expire", expire_in_child, self._state_dir.folder)
         self._watchdog.notify_if_due(now)
         running_workers = sum(supervised.running for supervised in self._core.jobs.values())
         connection_status = "connected" if self._core.connected else "offline"

@@ -20,6 +20,7 @@ from typing import Final
 from fog_agent.daemon.node.worker_logs import MAX_LINE_BYTES
 from fog_agent.shared.pipe_frames import BUSY_FLAG_BYTES
 from fog_common.system.memory_files import memory_file
+from fog_common.system.threads import start_thread
 
 KILL_GRACE_S: Final = 15.0
 """A thread cannot be killed. If a worker has not ended this long after its socket was closed, the process is."""
@@ -77,7 +78,7 @@ class _Run:
         self._was_killed = False
         self.control, theirs = socket.socketpair()
         started = Future[subprocess.Popen[bytes]]()
-        threading.Thread(target=self._run, args=(start_process, theirs, started), name="shared", daemon=True).start()
+        start_thread("shared", self._run, start_process, theirs, started)
         self.process = started.result()
 
     def kill(self) -> None:

@@ -59,6 +59,7 @@ from fog_common.system.child_start import module_command, start_child
 from fog_common.system.heap import compact_heap_variables
 from fog_common.system.logs import without_timestamp
 from fog_common.system.memory import machine_memory
+from fog_common.system.threads import start_thread
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
@@ -83,7 +84,7 @@ class WarmSpawner:
     def __init__(self, path: Path) -> None:
         self.socket_path = ""
         """The spawner's socket. It is empty while the spawner is not ready, and workers then start without it."""
-        threading.Thread(target=self._keep_running, args=(str(path),), name="spawner", daemon=True).start()
+        start_thread("spawner", self._keep_running, str(path))
 
     def _keep_running(self, path: str) -> None:
         backoff_s = SPAWNER_BACKOFF_S
@@ -382,7 +383,7 @@ class _WorkerProcess:
 
     def start(self) -> None:
         for name, run in (("life", self._run_process), ("write", self._write_frames)):
-            threading.Thread(target=run, name=f"{name} {self._setup.job}", daemon=True).start()
+            start_thread(f"{name} {self._setup.job}", run)
 
     def assign(self, desired: DesiredJob) -> None:
         method = desired.spec.get("method")
@@ -465,10 +466,7 @@ class _WorkerProcess:
         """Yield a file descriptor for the worker's output. When the block ends, all of the output is in the log."""
         read_end, write_end = socket.socketpair()
         with read_end, write_end:
-            copier = threading.Thread(
-                target=self._copy_output_to_log, args=(read_end,), name=f"log {self._setup.job}", daemon=True
-            )
-            copier.start()
+            copier = start_thread(f"log {self._setup.job}", self._copy_output_to_log, read_end)
             try:
                 yield write_end.fileno()
             finally:
@@ -488,10 +486,7 @@ class _WorkerProcess:
         self.pid = process.pid
         if self._kill_requested:  # kill() was called during the start
             process.kill()
-        reader = threading.Thread(
-            target=self._read_reports, args=(process,), name=f"read {self._setup.job}", daemon=True
-        )
-        reader.start()
+        reader = start_thread(f"read {self._setup.job}", self._read_reports, process)
         exit_code = process.wait()
         self.pid = 0
         self._exited.set()

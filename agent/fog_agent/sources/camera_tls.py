@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 from blake3 import blake3
 
 from fog_agent.sources.decoder_messages import OPEN_TIMEOUT_S, NoVideo
+from fog_common.system.threads import start_thread
 
 _UNTRUSTED: Final = (
     "the camera's certificate is not signed by `tls_ca`, or has expired; check that file, and this machine's clock"
@@ -48,7 +49,7 @@ class TlsTunnel:
         """What FFmpeg opens in place of the camera's address."""
         self.error: Exception | None = None
         """Why the last connection has failed. FFmpeg sees only that it was closed."""
-        threading.Thread(target=self._accept, name="camera-tls", daemon=True).start()
+        start_thread("camera-tls", self._accept)
 
     def close(self) -> None:
         with self._listener:

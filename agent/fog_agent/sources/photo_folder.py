@@ -20,6 +20,7 @@ from fog_agent.sources.folder_index import FolderIndex, file_stamp
 from fog_agent.sources.folder_log import FolderLog
 from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, preview_jpeg, region_box, seen_region
 from fog_agent.sources.source_file import SourceFile
+from fog_common.system.threads import start_thread
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
@@ -124,8 +125,7 @@ class PhotoFolder:
 
         # A file server may hang. That holds up one thread, and never the caller.
         if self._previewing.acquire(timeout=max(timeout_s, 0.0)):
-            loader = threading.Thread(target=load, name="folder-picture", daemon=True)
-            loader.start()
+            loader = start_thread("folder-picture", load)
             loader.join(deadline - time.monotonic())
         return pictures[-1]
 

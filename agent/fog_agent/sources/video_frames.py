@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -16,6 +15,7 @@ from fog_agent.sources.camera import require_pyav, video_kind
 from fog_agent.sources.decoder_messages import PARTS_DROPPED, NoVideo, PartSettings, Report, VideoKind
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.errors import ConfigError
+from fog_common.system.threads import start_thread
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.images.pixels import Framing
 from fog_learning.serving.inference.frames import model_row
@@ -148,8 +148,7 @@ def _live_frames(
 
     settings = PartSettings(WHOLE_IMAGE, rate) if parts else None
     reader = FrameReader(kind, address, rate or _ANY_RATE, on_report, parts=settings)
-    thread = threading.Thread(target=reader.run, name="camera", daemon=True)
-    thread.start()
+    thread = start_thread("camera", reader.run)
     number = 0
     try:
         while thread.is_alive():

@@ -75,7 +75,6 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 
 def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     """Open the backend that suits the kind of job."""
-    # A slot is one numbered part of the job's training data.
     local_slots, slot_count = slots_of(desired, setup.node)
     if setup.backend == "standin" and not method_of(job).gives_exports:
         return open_backend("standin", job, local_slots, slot_count)

@@ -79,7 +79,6 @@ class DesiredJobVerifier:
             if previous is not None and (previous.grant is None) != (desired.grant is None):
                 raise WireError("a running job cannot change between sealed and not sealed")
             if desired.grant is not None:
-                # The view is a number that rises with each new placement.
                 if previous is not None and desired.placement.view < previous.placement.view:
                     return False  # an outdated placement, whose key a removed node may know
                 self._verify_and_install_key(now, desired, desired.grant)

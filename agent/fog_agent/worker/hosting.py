@@ -374,7 +374,7 @@ def run_op(
     reads_rows = True
     try:
         op = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
-        # The error of an op that can read rows (training samples) may quote them, and has to be redacted. `op.rows`
+        # The error of an op that can read rows may quote them, and has to be redacted. `op.rows`
         # marks an op that moves rows between nodes. An op that uses only numpy ("plain") or the node's keys reads none.
         reads_rows = op.rows or not (op.engine == "plain" or op.secrets)
         # The epoch tells this instance of the task from those before a rollback.

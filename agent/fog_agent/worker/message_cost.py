@@ -129,7 +129,7 @@ def _exchange_messages(
 
 def _open_probe_host(node: str) -> Host:
     """Open a host that acts as the node "ping" or "pong" of a made-up job, and runs the task of the same name."""
-    # An address is a node, its site (local network), its tier, and the last level of the topic on which it receives.
+    # An address is a node, its site, its tier, and the last level of the topic on which it receives.
     address = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}")
     blobs = BlobTable()
     host = Host(

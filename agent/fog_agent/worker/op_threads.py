@@ -8,13 +8,13 @@ being woken by it takes longer than running a small model (architecture decision
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 from fog_agent.worker.op_queue import OpErrored, OpQueue, OpSucceeded
 from fog_common.runtime.effects import Compute
+from fog_common.system.threads import start_thread
 from fog_learning.serving.inference.op_table import REUSED_METRIC
 
 MAX_INLINE_S: Final = 0.00075
@@ -73,7 +73,7 @@ class OpExecutor:
         if (queue := self._queues.get(compute.concurrent)) is None:
             queue = self._queues[compute.concurrent] = OpQueue()
             name = "aside" if compute.concurrent else "ops"
-            threading.Thread(target=self._drain_queue, args=(queue,), name=name, daemon=True).start()
+            start_thread(name, self._drain_queue, queue)
         queue.put(compute)
 
     def withdraw(self, serial: int) -> Compute | None:

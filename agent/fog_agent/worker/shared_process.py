@@ -29,6 +29,7 @@ from fog_agent.worker.threads import Worker, prepare_process
 from fog_common.system.heap import return_freed_memory
 from fog_common.system.logs import line_handler
 from fog_common.system.memory import set_memory_limit
+from fog_common.system.threads import start_thread
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +143,7 @@ def main(fd: int) -> NoReturn:
         while fds := _next_descriptors(control):
             for each in fds:
                 os.set_inheritable(each, False)
-            threading.Thread(target=_run_tenant, args=(logs, ledger, *fds), name="worker", daemon=True).start()
+            start_thread("worker", _run_tenant, logs, ledger, *fds)
     os._exit(0)  # an inference that ends during the interpreter's shutdown would abort the process
 
 

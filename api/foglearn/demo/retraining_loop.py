@@ -1,8 +1,8 @@
 """A data drift scenario for `fogctl loop demo`, benchmarks and tests.
 
 A digit classifier is trained and served. Its input images are then shifted by a few pixels. The serving nodes capture
-(store) the rows of the requests, and clients send labels for them. The loop, the coordinator's automatic retraining,
-then runs a cycle: it trains a new version and, if that is good enough, promotes it to be served.
+(store) the rows of the requests, and clients send labels for them. The loop then runs a cycle: it trains a new version
+and, if that is good enough, promotes it to be served.
 
 A window is a batch of requested rows over which a node measures drift.
 """

@@ -33,6 +33,7 @@ from fog_common.errors import Unreachable
 from fog_common.system.child_process import child_environment
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import HOST, free_port
+from fog_common.system.threads import start_thread
 from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import QUOTAS
 
@@ -237,7 +238,7 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
         started.set()
         process.wait()
 
-    threading.Thread(target=start_and_wait, name=f"holds {Path(command[0]).name}", daemon=True).start()
+    start_thread(f"holds {Path(command[0]).name}", start_and_wait)
     started.wait()
     if isinstance(result[0], OSError):
         raise Unreachable(f"cannot start {command[0]}: {result[0]}")

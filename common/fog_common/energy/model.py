@@ -1,8 +1,8 @@
 """The `energy:` section of an agent's configuration, and the model that estimates a node's energy use.
 
 The model turns CPU time and traffic into joules, from the power figures of a board (the computer) and a radio (its
-network interface). The default board depends on the tier, the kind of node, such as `edge` or `cloud`. This module
-measures nothing and does no I/O. Its results are labelled `modelled`, to tell them from those of sensors.
+network interface). The default board depends on the tier. This module measures nothing and does no I/O. Its results are
+labelled `modelled`, to tell them from those of sensors.
 """
 
 from __future__ import annotations

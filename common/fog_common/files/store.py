@@ -1,7 +1,6 @@
 """The interface to a store of files that are named by their BLAKE3 digest, and an implementation in memory.
 
-The coordinator, the agent (each node's daemon) and the command-line tool fogctl all use it, for example for models.
-`folder.py` has the implementation on disk.
+The coordinator, the agent and fogctl all use it, for example for models. `folder.py` has the implementation on disk.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ def check_certificates(user: str, broker: BrokerConfig, identity: IdentityConfig
     if broker.tls_cert:
         certificate = read_certificate(broker.tls_cert, "broker.tls_cert")
         names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        # Check the name only if the CA of the fleet (the coordinator and its nodes) issued it. A third-party broker may
+        # Check the name only if the CA of the fleet issued it. A third-party broker may
         # name its clients differently, so `[user]` lets its certificates pass.
         issued_by_fleet = identity is not None and broker.tls_ca == identity.ca
         holder_names = names if issued_by_fleet else [user]

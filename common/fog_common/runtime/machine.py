@@ -8,7 +8,7 @@ A task's logic is a pure state machine, which receives events and returns comman
 A machine never touches sockets, clocks, threads or logs, so the same machine runs live and in the simulator. It does
 not see tensors either, except through `RunOpWithArgument`. It holds refs to them, and asks the host to run ops on those
 refs. `now` is job time in seconds, which is stored in each checkpoint and continues from there after a restore. All
-randomness is a function of (seed, slot, training step), where a slot is a numbered share of the training data.
+randomness is a function of (seed, slot, training step).
 
 Terms:
 

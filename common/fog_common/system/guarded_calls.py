@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from fog_common.errors import FogError
+from fog_common.system.threads import start_thread
 from fog_common.wire.text import printable
 
 Value = TypeVar("Value")
@@ -39,7 +40,7 @@ class _Call(Generic[Value]):
         self.result: CallResult[Value] = CallResult()
         # A thread pool would not do, because the interpreter waits for a pool's threads when it exits.
         try:
-            threading.Thread(target=self._run, args=(function,), name=name, daemon=True).start()
+            start_thread(name, self._run, function)
         except RuntimeError as error:
             self.result = CallResult(failure=str(error))
             self.done.set()

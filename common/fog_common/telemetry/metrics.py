@@ -1,8 +1,7 @@
 """Defines every Prometheus metric that the coordinator exports, and maps what the nodes report to those metrics.
 
-Each node runs an agent, and one worker process for each job. A worker runs the job's *tasks*, each of which has a
-*role* such as server or trainer. Agents and workers report plain dicts of counters and gauges. The names of those are
-defined here too, and the `add_*` functions turn them into samples.
+Each node runs an agent, and one worker process for each job. Agents and workers report plain dicts of counters and
+gauges. The names of those are defined here too, and the `add_*` functions turn them into samples.
 
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.
@@ -17,6 +16,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
@@ -45,545 +45,426 @@ class Metric(Struct, frozen=True):
     """
 
 
-_NODE_LABELS = ("node", "site")
-_WORKER_LABELS = ("job", "node")
-_SOURCE_LABELS = ("job", "node", "source")
-_MACHINE_LABELS = ("job", "node", "site", "machine")
+def _metric(
+    kind: Literal["gauge", "counter", "histogram"],
+    name: str,
+    labels: str,
+    text: str,
+    measured: Literal["", "most", "root"] = "",
+) -> Metric:
+    """Define a metric. `labels` has the names of its labels, separated by spaces."""
+    return Metric(name, kind, text, tuple(labels.split()), measured)
+
+
+_gauge = partial(_metric, "gauge")
+_counter = partial(_metric, "counter")
+_histogram = partial(_metric, "histogram")
+
 MAX_EXPORTED_MACHINES: Final = 1000
 
 # A rollout switches a serving job to a new version of its model. Canaries are the nodes that try it first, by running
 # copies of requests through it ("shadowing"). A model that is split across nodes is a chain of segments, each made of
 # blocks of layers. Its entry node takes the requests, and a side head is an early-exit classifier.
 SERVING_METRICS: Final = (
-    Metric(
+    _counter(
         "fog_serving_requests_total",
-        "counter",
+        "job node",
         "Inference requests that have ended with an answer or an error. Shadowed copies do not count.",
-        _WORKER_LABELS,
     ),
-    Metric(
-        "fog_serving_errors_total",
-        "counter",
-        "Inference requests that ended with an error, by reason.",
-        ("job", "reason"),
-    ),
-    Metric(
+    _counter("fog_serving_errors_total", "job reason", "Inference requests that ended with an error, by reason."),
+    _histogram(
         "fog_serving_latency_seconds",
-        "histogram",
+        "job stage",
         "Time that a request spends on its node, by stage: `queue` (until its batch starts), "
         "`compute` (the batch, including all segments of a split model) and `network` (reading and writing HTTP). "
         "The way to the client is not included.",
-        ("job", "stage"),
     ),
-    Metric(
+    _counter(
         "fog_serving_rows_total",
-        "counter",
+        "job end",
         "Samples that were answered, by where they ended: `exit` (a side head), "
         "`last` (the last block) or `fallback` (the entry node of a split model answered in place of its chain).",
-        ("job", "end"),
     ),
-    Metric(
+    _gauge(
         "fog_serving_version",
-        "gauge",
+        "job node model",
         "Version of the model that the node serves. A node that is cut off is absent, although it may still answer.",
-        (*_WORKER_LABELS, "model"),
     ),
-    Metric(
-        "fog_serving_answering_nodes",
-        "gauge",
-        "Nodes that send heartbeats and have a version ready to answer.",
-        ("job",),
-    ),
-    Metric(
+    _gauge("fog_serving_answering_nodes", "job", "Nodes that send heartbeats and have a version ready to answer."),
+    _gauge(
         "fog_serving_request_joules",
-        "gauge",
+        "job source use",
         "Mean energy per request since the job began. `use` is `work` (compute and radio, including loading and "
         "shadowing) or `idle` (the job's share of the idle power). Both fall as requests become more frequent.",
-        ("job", "source", "use"),
     ),
-    Metric("fog_machines", "gauge", "All machines that models should watch, by state.", ("state",)),
-    Metric("fog_open_alarms", "gauge", "All open alarms, by kind.", ("kind",)),
-    Metric(
+    _gauge("fog_machines", "state", "All machines that models should watch, by state."),
+    _gauge("fog_open_alarms", "kind", "All open alarms, by kind."),
+    _gauge(
         "fog_machine_state",
-        "gauge",
+        "job node site machine state",
         f"1 for the machine's state. Only the worst {MAX_EXPORTED_MACHINES} machines have series of their own.",
-        (*_MACHINE_LABELS, "state"),
     ),
-    Metric(
+    _gauge(
         "fog_machine_in_alarm",
-        "gauge",
+        "job node site machine",
         "1 while the model sees a fault, and while its open alarm has only paused and may recur.",
-        _MACHINE_LABELS,
     ),
-    Metric("fog_machine_score", "gauge", "A recent score, as a multiple of the threshold.", _MACHINE_LABELS),
-    Metric(
+    _gauge("fog_machine_score", "job node site machine", "A recent score, as a multiple of the threshold."),
+    _gauge(
         "fog_machine_open_alarms",
-        "gauge",
+        "job node site machine",
         "The machine's open alarms, including those that have ended and wait for a verdict.",
-        _MACHINE_LABELS,
     ),
-    Metric("fog_machine_silenced", "gauge", "1 while the machine or its site is silenced.", _MACHINE_LABELS),
-    Metric(
+    _gauge("fog_machine_silenced", "job node site machine", "1 while the machine or its site is silenced."),
+    _gauge(
         "fog_notifications_waiting",
-        "gauge",
+        "address",
         "Alarms and their ends that an address has yet to take. `address` is its place under `notify` and its service.",
-        ("address",),
     ),
-    Metric("fog_notifications_failing", "gauge", "1 while a failed message is being retried.", ("address",)),
-    Metric(
+    _gauge("fog_notifications_failing", "address", "1 while a failed message is being retried."),
+    _gauge(
         "fog_rollout_state",
-        "gauge",
+        "job version state",
         "1 for the current phase of the job's last rollout. `version` is the new version.",
-        ("job", "version", "state"),
     ),
-    Metric(
-        "fog_rollout_shadowed_requests", "gauge", "Requests that the canaries have run through both versions.", ("job",)
-    ),
-    Metric(
-        "fog_rollout_agreement_ratio",
-        "gauge",
-        "Fraction of the shadowed requests on which both versions agree.",
-        ("job",),
-    ),
-    Metric(
-        "fog_rollout_stuck_nodes",
-        "gauge",
-        "Nodes that have failed to switch and still serve another version.",
-        ("job",),
-    ),
+    _gauge("fog_rollout_shadowed_requests", "job", "Requests that the canaries have run through both versions."),
+    _gauge("fog_rollout_agreement_ratio", "job", "Fraction of the shadowed requests on which both versions agree."),
+    _gauge("fog_rollout_stuck_nodes", "job", "Nodes that have failed to switch and still serve another version."),
     # To detect drift, a node compares each window (a run of sampled requests) with what it has learned is normal.
-    Metric(
+    _gauge(
         "fog_serving_drift_ratio",
-        "gauge",
+        "job node",
         "Total variation between the node's last window and its reference, in the feature that differs most.",
-        ("job", "node"),
     ),
-    Metric(
+    _gauge(
         "fog_serving_drifting",
-        "gauge",
+        "job node",
         "1 while the node reports drift, otherwise 0. It is absent until the node has compared a window.",
-        ("job", "node"),
     ),
-    Metric(
+    _gauge(
         "fog_serving_drift_score",
-        "gauge",
+        "job node",
         "How far the node's inputs lie outside their normal range. It is 0 inside, and an alarm begins above 1.",
-        ("job", "node"),
     ),
-    Metric(
+    _gauge(
         "fog_serving_drift_cause",
-        "gauge",
+        "job node cause",
         "1 for the cause of the node's drift alarm, otherwise 0: changed inputs, a black or frozen camera, or a stuck "
         "sensor.",
-        ("job", "node", "cause"),
     ),
     # A node captures requests by keeping them on its disk, to be labelled and trained on.
-    Metric("fog_serving_captured_rows", "gauge", "Examples in the node's store of captured requests.", ("job", "node")),
-    Metric("fog_serving_labelled_rows", "gauge", "Captured examples that have a label.", ("job", "node")),
-    Metric(
+    _gauge("fog_serving_captured_rows", "job node", "Examples in the node's store of captured requests."),
+    _gauge("fog_serving_labelled_rows", "job node", "Captured examples that have a label."),
+    _gauge(
         "fog_serving_accuracy_ratio",
-        "gauge",
+        "job node",
         "Accuracy of the answering version on the node's newest 200 labelled random examples.",
-        ("job", "node"),
     ),
-    # A source is a camera or a sensor that feeds the model. Its answers are published as events.
-    Metric(
+    _gauge(
         "fog_serving_source_live",
-        "gauge",
+        "job node source",
         "1 while the camera or sensor delivers, otherwise 0. It is absent while the node is offline.",
-        _SOURCE_LABELS,
     ),
-    Metric(
+    _gauge(
         "fog_serving_source_lag_seconds",
-        "gauge",
+        "job node source",
         "Recent time from the arrival of a frame or reading to its answer, while the source is live.",
-        _SOURCE_LABELS,
     ),
-    Metric(
-        "fog_serving_source_answers_total",
-        "counter",
-        "Answers for the frames, photos or windows of a source.",
-        _SOURCE_LABELS,
+    _counter(
+        "fog_serving_source_answers_total", "job node source", "Answers for the frames, photos or windows of a source."
     ),
-    Metric(
+    _counter(
         "fog_serving_source_dropped_total",
-        "counter",
+        "job node source",
         "Frames, photos or readings that came faster than the model answers.",
-        _SOURCE_LABELS,
     ),
-    Metric(
+    _counter(
         "fog_serving_source_faults_total",
-        "counter",
+        "job node source",
         "Faults of a source, such as broken JSON or a lost connection. `fogctl job status` names them.",
-        _SOURCE_LABELS,
     ),
-    Metric(
+    _gauge(
         "fog_serving_events_connected",
-        "gauge",
+        "job node source",
         "1 while the node is connected to the broker for the source's events, otherwise 0.",
-        _SOURCE_LABELS,
     ),
-    Metric("fog_serving_events_queued", "gauge", "Events that wait on the node's disk.", _SOURCE_LABELS),
-    Metric(
-        "fog_serving_events_sent_total", "counter", "Events that the site's broker has acknowledged.", _SOURCE_LABELS
-    ),
-    Metric(
+    _gauge("fog_serving_events_queued", "job node source", "Events that wait on the node's disk."),
+    _counter("fog_serving_events_sent_total", "job node source", "Events that the site's broker has acknowledged."),
+    _counter(
         "fog_serving_events_dropped_total",
-        "counter",
+        "job node source",
         "Events that were given up, because the queue was full or the broker did not take them.",
-        _SOURCE_LABELS,
     ),
 )
 """The metrics that only serving jobs have."""
 
 METRICS: Final = (
     # -- the coordinator itself ------------------------------------------------------------
-    Metric("fog_build_info", "gauge", "Always 1. The label holds the version of foglearn.", ("version",)),
-    Metric("fog_broker_up", "gauge", "1 while the coordinator is connected to its broker."),
-    Metric(
+    _gauge("fog_build_info", "version", "Always 1. The label holds the version of foglearn."),
+    _gauge("fog_broker_up", "", "1 while the coordinator is connected to its broker."),
+    _gauge(
         "fog_broker_alarm",
-        "gauge",
+        "host resource",
         "1 while a machine of a RabbitMQ cluster is short of `disk` or `memory`, which blocks the whole cluster.",
-        ("host", "resource"),
     ),
-    Metric("fog_coordinator_start_timestamp_seconds", "gauge", "Unix time at which the coordinator started."),
-    Metric(
-        "fog_coordinator_clock_timestamp_seconds", "gauge", "Unix time by the coordinator's clock when it was scraped."
-    ),
-    Metric("fog_coordinator_disk_free_bytes", "gauge", "Free disk space in the coordinator's state folder."),
-    # The journal is the coordinator's database.
-    Metric("fog_coordinator_storage_up", "gauge", "1 while the coordinator can write its journal and store results."),
-    Metric(
+    _gauge("fog_coordinator_start_timestamp_seconds", "", "Unix time at which the coordinator started."),
+    _gauge("fog_coordinator_clock_timestamp_seconds", "", "Unix time by the coordinator's clock when it was scraped."),
+    _gauge("fog_coordinator_disk_free_bytes", "", "Free disk space in the coordinator's state folder."),
+    _gauge("fog_coordinator_storage_up", "", "1 while the coordinator can write its journal and store results."),
+    _gauge(
         "fog_certificate_end_timestamp_seconds",
-        "gauge",
+        "holder",
         "Unix time at which a certificate ends: that of the coordinator, of each `broker HOST:PORT`, "
         "of each `operator NAME`, and of each node whose renewal is overdue.",
-        ("holder",),
     ),
-    Metric(
+    _gauge(
         "fog_clock_lead_seconds",
-        "gauge",
+        "node",
         "How far a node's clock is ahead of the coordinator's. Absent while they agree within 60 s.",
-        ("node",),
     ),
-    Metric(
+    _counter(
         "fog_fleet_bytes_total",
-        "counter",
+        "plane",
         "Payload that the workers of all jobs have sent since the coordinator started, by `plane`.",
-        ("plane",),
     ),
-    Metric(
+    _counter(
         "fog_coordinator_bytes_total",
-        "counter",
+        "direction",
         "Payload that the coordinator has sent and received since it started, including results.",
-        ("direction",),
     ),
-    Metric(
+    _counter(
         "fog_coordinator_rejected_messages_total",
-        "counter",
+        "reason",
         "Messages that the coordinator dropped as malformed, forged or unknown.",
-        ("reason",),
     ),
-    Metric("fog_nodes", "gauge", "Number of nodes by state: `online`, `offline` or `unknown`.", ("state",)),
-    Metric("fog_jobs", "gauge", "Number of jobs that the coordinator keeps, by state.", ("state",)),
-    Metric(
+    _gauge("fog_nodes", "state", "Number of nodes by state: `online`, `offline` or `unknown`."),
+    _gauge("fog_jobs", "state", "Number of jobs that the coordinator keeps, by state."),
+    _histogram(
         "fog_ack_round_trip_seconds",
-        "histogram",
+        "",
         "Time from sending a message until the receiver acknowledges it with all its tensors, by the sender's clock.",
     ),
-    Metric(
-        "fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."
-    ),
+    _histogram("fog_round_duration_seconds", "", "Time between the ends of two consecutive rounds, over all jobs."),
     # -- data sets with a differential-privacy budget --------------------------------------
-    Metric(
+    _gauge(
         "fog_data_epsilon_spent",
-        "gauge",
+        "node site data unit",
         "The ε that all jobs together have spent of a node's data set. `unit` is `row` or `node`.",
-        (*_NODE_LABELS, "data", "unit"),
     ),
-    Metric(
-        "fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE_LABELS, "data", "unit")
-    ),
+    _gauge("fog_data_epsilon_budget", "node site data unit", "The limit on that ε in the node's policy."),
     # -- nodes: at most 26 series each, and one more once they have written checkpoints ----
-    Metric(
-        "fog_node_up",
-        "gauge",
-        "1 while the node sends heartbeats, and 0 once it has left or missed three of them.",
-        _NODE_LABELS,
+    _gauge(
+        "fog_node_up", "node site", "1 while the node sends heartbeats, and 0 once it has left or missed three of them."
     ),
-    Metric(
+    _gauge(
         "fog_node_stopped",
-        "gauge",
+        "node site",
         "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.",
-        _NODE_LABELS,
     ),
-    Metric(
+    _gauge(
         "fog_node_last_seen_timestamp_seconds",
-        "gauge",
+        "node site",
         "Unix time of the node's last message, by the coordinator's clock.",
-        _NODE_LABELS,
     ),
-    Metric("fog_node_cpu_ratio", "gauge", "CPU load over all cores of the node, from 0 to 1.", _NODE_LABELS),
-    Metric("fog_node_memory_used_bytes", "gauge", "Memory in use on the node.", _NODE_LABELS),
-    Metric("fog_node_memory_free_bytes", "gauge", "Memory available on the node.", _NODE_LABELS),
-    Metric("fog_node_disk_free_bytes", "gauge", "Free disk space in the agent's state folder.", _NODE_LABELS),
-    Metric(
+    _gauge("fog_node_cpu_ratio", "node site", "CPU load over all cores of the node, from 0 to 1."),
+    _gauge("fog_node_memory_used_bytes", "node site", "Memory in use on the node."),
+    _gauge("fog_node_memory_free_bytes", "node site", "Memory available on the node."),
+    _gauge("fog_node_disk_free_bytes", "node site", "Free disk space in the agent's state folder."),
+    _counter(
         "fog_node_disk_written_bytes_total",
-        "counter",
+        "node site",
         "Bytes that the node's workers have written for checkpoints, replicas and waiting updates.",
-        _NODE_LABELS,
     ),
-    Metric("fog_node_temperature_celsius", "gauge", "Temperature of the node's hottest sensor.", _NODE_LABELS),
-    Metric("fog_node_battery_ratio", "gauge", "Battery charge, from 0 to 1.", _NODE_LABELS),
-    Metric(
-        "fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE_LABELS
-    ),
-    Metric("fog_node_power_watts", "gauge", "Mean power of the node since its previous heartbeat.", _NODE_LABELS),
-    Metric(
+    _gauge("fog_node_temperature_celsius", "node site", "Temperature of the node's hottest sensor."),
+    _gauge("fog_node_battery_ratio", "node site", "Battery charge, from 0 to 1."),
+    _gauge("fog_node_agent_resident_bytes", "node site", "Resident memory of the agent, without its workers."),
+    _gauge("fog_node_power_watts", "node site", "Mean power of the node since its previous heartbeat."),
+    _counter(
         "fog_node_energy_joules_total",
-        "counter",
+        "node site source use",
         "Energy used by the node. `source` is `measured`, `fitted` (a sensor with a correction) or `modelled`. `use` "
         "is `idle` (including the radio's tail), `compute`, `send`, `receive`, or `unknown` without an energy model.",
-        (*_NODE_LABELS, "source", "use"),
     ),
-    Metric(
+    _counter(
         "fog_node_bytes_total",
-        "counter",
+        "node site plane direction",
         "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, "
         "and `data` for all its workers.",
-        (*_NODE_LABELS, "plane", "direction"),
     ),
-    Metric(
+    _gauge(
         "fog_link_day_bytes",
-        "gauge",
+        "node site",
         "IP bytes that the node's agent and workers have sent and received since its midnight.",
-        _NODE_LABELS,
     ),
-    Metric("fog_link_month_bytes", "gauge", "The same since the first day of its month.", _NODE_LABELS),
-    Metric(
-        "fog_link_month_limit_bytes",
-        "gauge",
-        "The limit on those bytes in the node's policy. Absent without one.",
-        _NODE_LABELS,
+    _gauge("fog_link_month_bytes", "node site", "The same since the first day of its month."),
+    _gauge(
+        "fog_link_month_limit_bytes", "node site", "The limit on those bytes in the node's policy. Absent without one."
     ),
-    Metric(
+    _gauge(
         "fog_link_reconnections",
-        "gauge",
+        "node site",
         "Times that the agent has lost its broker and reached it again since it started.",
-        _NODE_LABELS,
     ),
-    Metric(
+    _gauge(
         "fog_link_rate_bytes_per_second",
-        "gauge",
+        "node site direction",
         "Rate of the node's link in one direction, as measured when a transfer last filled it.",
-        (*_NODE_LABELS, "direction"),
     ),
-    Metric("fog_link_rtt_seconds", "gauge", "Round-trip time between the node and its broker.", _NODE_LABELS),
-    Metric(
+    _gauge("fog_link_rtt_seconds", "node site", "Round-trip time between the node and its broker."),
+    _gauge(
         "fog_link_bandwidth_bytes_per_second",
-        "gauge",
+        "node site",
         "Bandwidth between the node and its broker, as placement uses it: "
         "from the agent's probe, and later from large transfers.",
-        _NODE_LABELS,
     ),
-    Metric(
+    _counter(
         "fog_site_carbon_grams_total",
-        "counter",
+        "site",
         "CO2 emissions of the site's nodes, calculated from their energy and `energy.gco2_per_kwh`.",
-        ("site",),
     ),
     # -- jobs ------------------------------------------------------------------------------
-    Metric("fog_job_state", "gauge", "1 for the job's current state.", ("job", "state")),
-    Metric("fog_job_round", "gauge", "The job's current round, or its last one.", ("job",)),
-    Metric("fog_job_rounds", "gauge", "Number of rounds that the job is configured to run.", ("job",)),
-    Metric("fog_job_round_seconds", "gauge", "Duration of the last completed round.", ("job",)),
-    Metric(
+    _gauge("fog_job_state", "job state", "1 for the job's current state."),
+    _gauge("fog_job_round", "job", "The job's current round, or its last one."),
+    _gauge("fog_job_rounds", "job", "Number of rounds that the job is configured to run."),
+    _gauge("fog_job_round_seconds", "job", "Duration of the last completed round."),
+    _gauge(
         "fog_job_step_seconds",
-        "gauge",
+        "job",
         "Measured time of a training step, including its share of the round's other work. "
         "This is the mean over the completed rounds.",
-        ("job",),
     ),
-    Metric(
+    _gauge(
         "fog_job_predicted_step_seconds",
-        "gauge",
+        "job",
         "Time of a training step as placement predicted it. Absent if the method's costs are not known.",
-        ("job",),
     ),
-    Metric("fog_job_wall_seconds", "gauge", "Time since training began.", ("job",)),
-    Metric(
+    _gauge("fog_job_wall_seconds", "job", "Time since training began."),
+    _gauge(
         "fog_job_progress_timestamp_seconds",
-        "gauge",
+        "job",
         "Unix time at which the job last completed a round or changed its state, by the coordinator's clock.",
-        ("job",),
     ),
-    Metric(
-        "fog_job_epsilon_spent",
-        "gauge",
-        "With differential privacy, the largest ε that the job has spent on any node.",
-        ("job",),
+    _gauge(
+        "fog_job_epsilon_spent", "job", "With differential privacy, the largest ε that the job has spent on any node."
     ),
-    Metric("fog_job_epsilon_limit", "gauge", "The job's `privacy.dp.epsilon`.", ("job",)),
-    Metric("fog_job_loss", "gauge", "Training loss of the last round.", ("job",)),
+    _gauge("fog_job_epsilon_limit", "job", "The job's `privacy.dp.epsilon`."),
+    _gauge("fog_job_loss", "job", "Training loss of the last round."),
     # A "Learner" is training code that the user supplies, and "headline" stands for the job's primary metrics.
-    Metric(
+    _gauge(
         "fog_job_accuracy",
-        "gauge",
+        "job",
         "Accuracy in the last evaluation, from 0 to 1. "
         "A Learner's accuracy in percent appears only in `fog_job_headline`.",
-        ("job",),
     ),
     # These two are for reinforcement learning, in which the agents of a job form one team.
-    Metric(
-        "fog_job_return",
-        "gauge",
-        "Mean return (the sum of the team's rewards) in the last evaluation episodes.",
-        ("job",),
-    ),
-    Metric(
+    _gauge("fog_job_return", "job", "Mean return (the sum of the team's rewards) in the last evaluation episodes."),
+    _gauge(
         "fog_job_served_ratio",
-        "gauge",
+        "job",
         "Fraction of the environment's requests that were served in the last evaluation episodes.",
-        ("job",),
     ),
-    Metric(
+    _gauge(
         "fog_job_headline",
-        "gauge",
+        "job name",
         "Last value of each metric that the job names, or else of its method's main metrics.",
-        ("job", "name"),
     ),
     # In these two, a source is one of several data holders whose features a model combines. SLOT is its number.
-    Metric(
+    _gauge(
         "fog_job_source_adds",
-        "gauge",
+        "job source",
         "How much better the job's first metric is with a source than without it, at the last measurement. "
         "`source` is the name in `data.views`, or else `source-SLOT`.",
-        ("job", "source"),
     ),
-    Metric(
+    _gauge(
         "fog_job_source_share",
-        "gauge",
+        "job source",
         "A source's share of the weights with which the model combines its sources, from 0 to 1.",
-        ("job", "source"),
     ),
-    Metric(
+    _gauge(
         "fog_job_consensus_error",
-        "gauge",
+        "job",
         "Largest disagreement that remains after neighbours have averaged their models.",
-        ("job",),
         measured="most",
     ),
-    Metric(
-        "fog_job_stragglers",
-        "gauge",
-        "Tasks that the current round is waiting for, although others have answered.",
-        ("job",),
-    ),
-    Metric(
+    _gauge("fog_job_stragglers", "job", "Tasks that the current round is waiting for, although others have answered."),
+    _gauge(
         "fog_job_staleness_rounds",
-        "gauge",
+        "job",
         "Staleness of the oldest update in the last aggregate, in rounds. "
         "Only methods that accept late updates have it.",
-        ("job",),
         measured="root",
     ),
-    Metric(
+    _gauge(
         "fog_job_codec_nodes",
-        "gauge",
+        "job codec reason",
         "Nodes to which `compression.up: auto` has assigned each codec. `reason` is why they do not send more: "
         "`free` (they have the most accurate codec), `time` (the round would take longer), "
         "`price` (too many joules or bytes), `steady` (too little gain), `late` (they miss rounds) "
         "or `named` (by `compression.schedule`).",
-        ("job", "codec", "reason"),
     ),
-    # A view is one version of the table that says which node runs which task.
-    Metric(
-        "fog_job_view", "gauge", "View number of the job. It rises when the placement of the tasks changes.", ("job",)
-    ),
-    Metric(
+    _gauge("fog_job_view", "job", "View number of the job. It rises when the placement of the tasks changes."),
+    _counter(
         "fog_job_bytes_total",
-        "counter",
+        "job plane direction",
         "Payload sent and received by the job's workers. `plane` is `up` or `down` (between tiers), `d2d` (within a "
         "site) or `cast` (broadcasts). A broadcast counts once as sent, and once for each receiver as received.",
-        ("job", "plane", "direction"),
     ),
-    Metric(
+    _counter(
         "fog_job_link_bytes_total",
-        "counter",
+        "job direction",
         "What the links of the job's nodes have carried for it: "
         "the IP bytes that its workers have `sent` and `received`, and the bytes of its files that were `downloaded`.",
-        ("job", "direction"),
     ),
-    Metric(
-        "fog_job_messages_total",
-        "counter",
-        "Messages sent and received by the job's workers, by plane.",
-        ("job", "plane", "direction"),
+    _counter(
+        "fog_job_messages_total", "job plane direction", "Messages sent and received by the job's workers, by plane."
     ),
-    Metric(
-        "fog_job_ideal_bytes_total",
-        "counter",
-        "Bytes of the tensors alone, without headers or retransmissions.",
-        ("job",),
-    ),
-    Metric("fog_job_repaired_chunks_total", "counter", "Chunks of messages that had to be sent again.", ("job",)),
+    _counter("fog_job_ideal_bytes_total", "job", "Bytes of the tensors alone, without headers or retransmissions."),
+    _counter("fog_job_repaired_chunks_total", "job", "Chunks of messages that had to be sent again."),
     # "Letters" is an older word for messages.
-    Metric(
+    _counter(
         "fog_job_rejected_letters_total",
-        "counter",
+        "job",
         "Messages between tasks that were rejected as malformed, "
         "or because they came from an older view or a replaced worker.",
-        ("job",),
     ),
-    Metric(
+    _counter(
         "fog_job_refused_updates_total",
-        "counter",
+        "job reason",
         "Updates that were not aggregated. `reason` is `late`, `repeated`, "
         "`bad` (invalid) or `troubled` (the trainer reported a problem).",
-        ("job", "reason"),
     ),
-    Metric("fog_job_restored_tasks_total", "counter", "Tasks that resumed from a checkpoint.", ("job",)),
-    # An op is a named tensor computation, such as `train` or `evaluate`.
-    Metric("fog_job_op_seconds_total", "counter", "Time spent in tensor computations, by kind of op.", ("job", "op")),
-    Metric(
+    _counter("fog_job_restored_tasks_total", "job", "Tasks that resumed from a checkpoint."),
+    _counter("fog_job_op_seconds_total", "job op", "Time spent in tensor computations, by kind of op."),
+    _counter(
         "fog_job_energy_joules_total",
-        "counter",
+        "job role source use",
         "The job's share of its nodes' energy. `use` is `prepare`, `compute`, `send`, `receive`, `idle`, `tail` or "
         "`unknown`. If a worker has several roles, compute is divided by their computing time and the rest equally. "
         "The role `none` is a worker that only holds replicas.",
-        ("job", "role", "source", "use"),
     ),
-    Metric(
+    _gauge(
         "fog_job_budget_used_ratio",
-        "gauge",
+        "job budget",
         "Fraction of a budget that has been used. The job stops at 1. `budget` is `time`, `bytes` or `joules`, "
         "or for the node that used most, `node_cpu`, `node_bytes` or `node_joules`.",
-        ("job", "budget"),
     ),
     # -- workers: one job on one node ------------------------------------------------------
-    Metric("fog_task_round", "gauge", "Current round of the node's task with this role.", (*_WORKER_LABELS, "role")),
-    Metric(
+    _gauge("fog_task_round", "job node role", "Current round of the node's task with this role."),
+    _gauge(
         "fog_worker_awaited",
-        "gauge",
+        "job node",
         "1 while the current round is waiting for a task on this node although others have answered, otherwise 0.",
-        _WORKER_LABELS,
     ),
-    Metric(
+    _gauge(
         "fog_worker_spool_bytes",
-        "gauge",
+        "job node",
         "Bytes of the updates that the worker keeps because no checkpoint of the root includes them yet.",
-        _WORKER_LABELS,
     ),
-    Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER_LABELS),
-    Metric(
-        "fog_worker_resident_bytes",
-        "gauge",
-        "Resident memory of the worker, or its part of the shared process.",
-        _WORKER_LABELS,
+    _gauge("fog_worker_queued_ops", "job node", "Computations waiting in the worker's queue."),
+    _gauge(
+        "fog_worker_resident_bytes", "job node", "Resident memory of the worker, or its part of the shared process."
     ),
-    Metric(
-        "fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER_LABELS
-    ),
+    _gauge("fog_worker_step_seconds", "job node", "Time for which the node computes in one training step."),
     *SERVING_METRICS,
 )
 METRICS_BY_NAME: Final = {metric.name: metric for metric in METRICS}

@@ -1,9 +1,8 @@
 """The wire format of the protocol by which nodes send each other messages reliably over MQTT.
 
-A message has a body, and may name *blobs*, which are immutable byte strings such as model weights. A *frame* is one
-MQTT payload. It is either a chunk (a 28-byte header with a CRC-32, then raw bytes) or one of three structs (an 8-byte
-header, then msgpack). All frames are published with QoS 0, to the receiver's inbox topic or to a broadcast topic, and
-reliability is end to end.
+A message has a body, and may name blobs. A *frame* is one MQTT payload. It is either a chunk (a 28-byte header with a
+CRC-32, then raw bytes) or one of three structs (an 8-byte header, then msgpack). All frames are published with QoS 0,
+to the receiver's inbox topic or to a broadcast topic, and reliability is end to end.
 
 - An `Offer` announces a message. It has the header fields, the body, a manifest of the blobs, and the bytes of small
   blobs, which travel *inline*.

@@ -1,10 +1,8 @@
 """The types in the interface of an endpoint, which sends and receives messages reliably over MQTT.
 
-Its user is the *host*, which runs one job's tasks on one node. A message has a body and may name *blobs*, which are
-immutable byte strings such as model weights, kept in a blob table that the two share. A message is announced in an
-*offer*, and large blobs follow in chunks. Each of these is one *frame*, or MQTT payload.
-
-The *job table* is the coordinator's list of where the job's tasks run, and its version number is the *view*.
+Its user is the *host*, which runs one job's tasks on one node. A message has a body and may name blobs, which are kept
+in a blob table that the two share. A message is announced in an *offer*, and large blobs follow in chunks. Each of
+these is one *frame*, or MQTT payload.
 """
 
 from __future__ import annotations

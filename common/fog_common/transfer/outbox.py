@@ -1,10 +1,9 @@
 """The sender's tables of all outgoing messages, broadcasts and blobs, in a reliable protocol over MQTT.
 
-A message is announced in an *offer*, which has its body and a manifest of its *blobs* (byte strings such as model
-weights, named by their digest). Small blobs travel *inline* in the offer. The others follow in chunks, one for each
-frame (MQTT payload), and a *flow* tracks one such blob on its way to one peer. A flow that has a `broadcast_pass` gets
-its chunks from a broadcast to many peers. One with `ask_first` sends nothing until the peer has reported what it has.
-After a silence, the sender sends a *probe* to ask for such a report.
+A message is announced in an *offer*, which has its body and a manifest of its blobs. Small blobs travel *inline* in the
+offer. The others follow in chunks, one for each frame (MQTT payload), and a *flow* tracks one such blob on its way to
+one peer. A flow that has a `broadcast_pass` gets its chunks from a broadcast to many peers. One with `ask_first` sends
+nothing until the peer has reported what it has. After a silence, the sender sends a *probe* to ask for such a report.
 
 The modules `sender` and `ack_handling` work on these tables. They belong to an *endpoint*, one party of the protocol.
 """
@@ -105,7 +104,7 @@ class Outbox:
         if connection is None or connection.to != to:
             existing = connection
             connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
-            if existing is not None:  # the peer moved to another site (local network): the next frames go there
+            if existing is not None:  # the peer moved to another site: the next frames go there
                 existing.to = connection.to
                 existing.topic = connection.topic
                 existing.plane = connection.plane

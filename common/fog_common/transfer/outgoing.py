@@ -1,9 +1,9 @@
 """The sender's state for each blob, message and peer, in a reliable protocol over MQTT.
 
-A message is announced in an *offer*, and its *blobs* (byte strings such as model weights) follow in chunks. An
-`OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
-`PeerConnection` holds all flows and messages to one peer. The peer answers with Acks, and after a silence the sender
-asks for one with a *probe*. The *window* limits the unacknowledged frames (MQTT payloads).
+A message is announced in an *offer*, and its blobs follow in chunks. An `OutgoingBlob` is a blob cut into chunks. A
+`BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A `PeerConnection` holds all flows and messages to
+one peer. The peer answers with Acks, and after a silence the sender asks for one with a *probe*. The *window* limits
+the unacknowledged frames (MQTT payloads).
 
 Each offer and chunk sent to a peer gets a rising *serial* number. Frames arrive in order, so an acknowledged frame
 shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks, and a dict with
@@ -132,7 +132,7 @@ class OutgoingBlob:
             header = Chunk(window, incarnation, self.number, index, self.chunk_count)
             content = self.content[offset : offset + self.chunk_bytes]
             crc = self._crcs.get(index)
-            if crc is None and not limits.sealed:  # a sealed (encrypted) frame needs no CRC
+            if crc is None and not limits.sealed:  # a sealed frame needs no CRC
                 crc = self._crcs[index] = crc32(content)
             self._cached_frame = encode_chunk(header, content, crc)
             self._cached_key = (index, window)

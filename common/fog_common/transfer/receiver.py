@@ -1,9 +1,9 @@
 """The receiving half of an endpoint, which carries messages reliably between nodes over MQTT.
 
-A sender announces a message in an *offer*, which has the body and a manifest of the message's *blobs* (byte strings
-such as model weights). Small blobs travel *inline* in the offer, and have the number 0 in the manifest. The others
-follow in chunks. What does not fit into an offer travels as an extra blob, the *overflow*. The receiver answers with
-Acks, which also grant a *window* of unacknowledged frames (MQTT payloads). A *probe* asks for an Ack.
+A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs. Small blobs travel
+*inline* in the offer, and have the number 0 in the manifest. The others follow in chunks. What does not fit into an
+offer travels as an extra blob, the *overflow*. The receiver answers with Acks, which also grant a *window* of
+unacknowledged frames (MQTT payloads). A *probe* asks for an Ack.
 
 Complete messages go to the *host*, which runs one job on this node. Its *job table* lists the nodes that may send, and
 the table's version number is the *view*. A *source* is the `IncomingPeer` that holds the state for one sender.

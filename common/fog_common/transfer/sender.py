@@ -292,7 +292,7 @@ class Sender:
             blob_numbers,
             limits.window_chunks,
         )
-        return frames.encode(probe, limits.sealed)  # a frame that will be sealed (encrypted) needs no CRC
+        return frames.encode(probe, limits.sealed)  # a frame that will be sealed needs no CRC
 
     # -- sending frames --------------------------------------------------------------------
 

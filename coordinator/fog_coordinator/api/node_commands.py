@@ -113,7 +113,6 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
             "tier": tier,
             "site": site,
             "rights": old_record.rights if old_record else None,
-            # A device is a client that only sends inference requests, and never gets tasks.
             "device": bool(old_record and old_record.device),
         },
         NodeRecord,

@@ -1,8 +1,7 @@
 """Finds a job's primary metrics, by which it is judged, and their latest and best values, for the coordinator's API.
 
-The job file and its method (the algorithm, such as FedAvg) name them, and the API calls them the `headline`. An `entry`
-is a job together with its parsed job file and its round history. A round's record holds its metrics in `numbers`, and a
-metric's `most` is its largest possible value.
+The job file and its method (the algorithm, such as FedAvg) name them, and the API calls them the `headline`. A round's
+record holds its metrics in `numbers`, and a metric's `most` is its largest possible value.
 """
 
 from __future__ import annotations

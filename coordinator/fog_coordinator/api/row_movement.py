@@ -1,9 +1,9 @@
 """Reports on jobs whose training rows arrive over time, and may be trained locally, sent to a neighbour or discarded.
 
-That is network-aware learning (Tu et al. 2020), and a *row* is one training example. Before the job, this module gives
-operators the node profiles from which the movement is planned. Afterwards, it reads what happened from the rounds'
-metrics (`numbers`). A *flow* is the rows that one node has sent to another. The metrics name a node by its *slot*, the
-number of its part of the data, which is negative in the assignment of a task without data.
+That is network-aware learning (Tu et al. 2020). Before the job, this module gives operators the node profiles from
+which the movement is planned. Afterwards, it reads what happened from the rounds' metrics (`numbers`). A *flow* is the
+rows that one node has sent to another. The metrics name a node by its slot, which is negative in the assignment of a
+task without data.
 """
 
 from __future__ import annotations

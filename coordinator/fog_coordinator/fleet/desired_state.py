@@ -3,10 +3,9 @@
 The protocol is level-triggered: a Desired describes the node's whole desired state, so a missed one does no harm. It is
 sent when its content changes, and repeated at most every `resend_s` until the node's heartbeat confirms it.
 
-A job's *table* is its placement of tasks on nodes, and the *view* is the table's version. A Desired carries only the
-node's *excerpt* of each table, the rows that it needs. A long excerpt is sent as a delta from the one that the node has
-confirmed. Each table has a MAC, by which the coordinator recognises it when a node sends it back. That lets a
-coordinator that has lost its journal *adopt* the job from its nodes.
+A Desired carries only the node's *excerpt* of each table, the rows that it needs. A long excerpt is sent as a delta
+from the one that the node has confirmed. Each table has a MAC, by which the coordinator recognises it when a node sends
+it back. That lets a coordinator that has lost its journal *adopt* the job from its nodes.
 
 A *sealed* job encrypts its messages end to end. Its tables come with a *grant* that carries the job's key, and each new
 key begins an *epoch*. `job_table` is not a placement: it holds an `entry` for every job, with the job's history and

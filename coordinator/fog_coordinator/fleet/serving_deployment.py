@@ -1,8 +1,8 @@
 """Builds the `Deployment` with which the coordinator tells one node of a serving job which model versions to load.
 
-An *entry* task takes inference requests. If the model is split across nodes, each *helper* task computes a *segment*,
-a run of its later layers. `links` are the helpers to which a task may send activations. A *release* is one version of
-the model as a node serves it, and its `export` is its ONNX files. This module does no I/O.
+If the model is split across nodes, each helper computes a *segment*, a run of its later layers. `links` are the helpers
+to which a task may send activations. A *release* is one version of the model as a node serves it, and its `export` is
+its ONNX files. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def admit_waiting_jobs(
             ]
             job.state = QUEUED if blocked else PREPARING
             job.reason = _describe_busy(blocked, busy_nodes) if blocked else ""
-            # An adopted job was recovered from its nodes after the coordinator lost its journal (its database).
+            # An adopted job was recovered from its nodes after the coordinator lost its journal.
             if job.adopted:
                 unadmitted_names = unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
                 if unadmitted_names:
@@ -482,7 +482,7 @@ def _plan_tree(
         return PREPARING, None, tree_plan
     if not tree_plan.shortage:
         return PREPARING, None, tree_plan
-    # A layer of the tree lacks heads. They come from one tier (edge, fog …) or, with MEMBER, from the nodes with data.
+    # A layer of the tree lacks heads. They come from one tier or, with MEMBER, from the nodes with data.
     tier = tree_plan.shortage.head_tier
     data_nodes = set(job.roster)
     candidates = [

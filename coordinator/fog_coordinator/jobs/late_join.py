@@ -1,8 +1,8 @@
 """Lets nodes that come online late take part in a training job that the coordinator has already placed.
 
-A newcomer needs a slot, one node's numbered part of the training data; `job.roster` lists the node of each slot. It
-takes over an abandoned slot or gets a new one. An assignment records the node of one task. `entry` holds the job
-together with its parsed job file and training method. This module does no I/O.
+A newcomer needs a slot; `job.roster` lists the node of each. It takes over an abandoned slot or gets a new one. An
+assignment records the node of one task. `entry` holds the job together with its parsed job file and training method.
+This module does no I/O.
 """
 
 from __future__ import annotations

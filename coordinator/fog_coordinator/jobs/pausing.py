@@ -2,8 +2,8 @@
 
     running --pause--> paused --resume--> queued --nodes are free--> preparing --workers are ready--> running
 
-A paused job keeps its placement table, the assignments of its tasks to nodes, but has no workers. Its tasks resume from
-their checkpoints as after a crash, all in the same *view*, or version of the table. This module does no I/O.
+A paused job keeps its placement table, but has no workers. Its tasks resume from their checkpoints as after a crash,
+all in the same view. This module does no I/O.
 """
 
 from __future__ import annotations

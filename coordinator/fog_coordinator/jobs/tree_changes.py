@@ -1,8 +1,7 @@
 """Replaces the aggregation tree of a running job with `topology: auto` if a cheaper one exists (ADR 71).
 
 The coordinator calls this after a round has closed. The tree's inner nodes are cluster heads, and its root makes each
-round final. An assignment gives the node of one task, and the view is the version number of a job's assignments. This
-module does no I/O.
+round final. This module does no I/O.
 """
 
 from __future__ import annotations

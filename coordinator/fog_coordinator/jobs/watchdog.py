@@ -1,9 +1,8 @@
 """Runs the coordinator's periodic checks for what no event announces, such as silent nodes and overdue tasks.
 
-One pass of these checks is a *sweep*. It also hands out free *slots*, the numbered parts of a job's training data,
-whose nodes `job.roster` lists. To *reconcile* a job is to bring its placement table up to date, that is, the
-assignments of its tasks to nodes; the table's version is the job's *view*. An `entry` holds a job with its job file and
-this process's bookkeeping. This module does no I/O.
+One pass of these checks is a *sweep*. It also hands out free slots, whose nodes `job.roster` lists. To *reconcile* a
+job is to bring its placement table up to date. An `entry` holds a job with its job file and this process's bookkeeping.
+This module does no I/O.
 """
 
 from __future__ import annotations

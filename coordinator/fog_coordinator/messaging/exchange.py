@@ -1,9 +1,8 @@
 """Validates what reaches the coordinator from the MQTT broker, hands it to the core, and encodes the core's messages.
 
 The core holds the coordinator's state, which a database called the journal makes durable, and makes its decisions.
-Neither it nor this module does I/O: an effect describes I/O that the caller must perform. A frame is the payload of one
-MQTT message, a blob is a file named by its digest, and a Desired is the message that tells a node what it should run. A
-user is an account at the broker, of a node or of an operator.
+Neither it nor this module does I/O: an effect describes I/O that the caller must perform. A user is an account at the
+broker, of a node or of an operator.
 
 The live service and the simulator drive the exchange in the same way. They call a handler, then perform in order what
 `take_effects()` returns until it returns nothing, and call `on_timer(now)` when `next_timer()` is reached.
@@ -258,7 +257,7 @@ class Exchange:
                     if route.plane != "ctl" or not route.kind.startswith("request~"):  # a request is told the reason
                         raise WireError(f"{route.sender!r} is revoked", "revoked")
                 elif route.sender in self._core.revocations:
-                    # Tell the node, though not too often. A topic names the site (local network) of its receiver, so
+                    # Tell the node, though not too often. A topic names the site of its receiver, so
                     # if that is unknown, all sites are tried.
                     for site in self._notified_revoked.sites_to_ask(now, route.sender, self._core.node_table):
                         self._effects.append(SendToNode(route.sender, site, REVOKED_DESIRED))
@@ -346,7 +345,7 @@ class Exchange:
         for effect in self._core.take_effects():
             if isinstance(effect, EraseResult):
                 self._result_intake.forget(effect.job)
-            if isinstance(effect, SendReply):  # the reply to a signed request is sealed (encrypted) for its operator
+            if isinstance(effect, SendReply):  # the reply to a signed request is sealed for its operator
                 self._effects.append(
                     replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply))
                 )

@@ -1,8 +1,8 @@
 """Adoption: recovers jobs from the nodes after the coordinator's journal was lost or rolled back.
 
 The table has one row per task, which is a `Peer` on the wire and an `Assignment` in the coordinator. A task is *live*
-while a worker runs it, and a worker's *incarnation* rises with each of its starts. Nodes keep the tables that they were
-sent, and can send them back. A `JobEntry` is the coordinator's own record of a job. This module does no I/O.
+while a worker runs it. Nodes keep the tables that they were sent, and can send them back. A `JobEntry` is the
+coordinator's own record of a job. This module does no I/O.
 
 **Training jobs.** Few nodes have the full table (ADR 23). If none of them sends it within `TABLE_TIMEOUT_S`, a partial
 table from another node replaces the corresponding rows of the coordinator's older one. A job that the coordinator does
@@ -301,7 +301,7 @@ class Adoption:
             if full_table is not None:
                 self._adopt(now, node.node, table, full_table)
                 return
-        # The root (the top aggregator) has the full table, as has its buddy, which replicates its checkpoints.
+        # The root has the full table, as has its buddy, which replicates its checkpoints.
         full_table_nodes = [
             *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
             *filter(None, [partial_table.buddies.get(partial_table.root)]),

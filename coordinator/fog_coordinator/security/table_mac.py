@@ -43,7 +43,7 @@ class TableMac:
 
     def _content(self, table: DesiredJob) -> tuple[object, ...]:
         spec_bytes = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
-        # The next three parts are empty unless they apply. A grant carries the key of a sealed (encrypted) job.
+        # The next three parts are empty unless they apply. A grant carries the key of a sealed job.
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
         paused = () if table.pause is msgspec.UNSET else (table.pause,)

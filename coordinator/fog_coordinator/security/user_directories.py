@@ -1,8 +1,8 @@
 """The interface for managing an MQTT broker's users from the coordinator, with adapters for mosquitto and RabbitMQ.
 
 A user's marker is a short text at the broker that says whether it is a member (a regular user, such as a node or an
-operator), a temporary user with which a new node enrols, or blocked. The adapters do no I/O. They return an effect, a
-description of the I/O that the caller carries out.
+operator), a temporary user with which a new node enrols, or blocked. The adapters do no I/O. They return an effect,
+which the caller carries out.
 """
 
 from __future__ import annotations

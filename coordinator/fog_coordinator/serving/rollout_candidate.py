@@ -1,8 +1,7 @@
 """Checks whether a model version can replace the one that a job serves, before any node tries to load it.
 
 That switch is a rollout. Its policy may ask for canaries, nodes that first run both versions side by side, or for a
-label gate, which compares their accuracy on labelled requests. A version is served from its export, the ONNX files of
-one precision, whose signature describes its inputs and outputs. A job may cut the model into blocks that run on several
+label gate, which compares their accuracy on labelled requests. A job may cut the model into blocks that run on several
 nodes, or let it answer at early exits. This module does no I/O.
 """
 

@@ -213,7 +213,7 @@ class RolloutController:
             serving, _ = _serving_and_rollout(job)
             tests_faults = rollout.fault_gate is not None and rollout.phase == "canary"
             faults = self.faults.verdicts.faults(serving.model) if tests_faults else None
-            # The step returns the nodes whose workers hang. Marking a worker's incarnation (start count) as stale
+            # The step returns the nodes whose workers hang. Marking a worker's incarnation as stale
             # restarts it.
             for name in rollout.step(now, elapsed_s, reports, faults):
                 if (worker := worker_of(job, fleet_state.node_table.get(name))) is not None:

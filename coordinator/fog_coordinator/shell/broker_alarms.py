@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
 import time
 from typing import Final
 
@@ -15,6 +14,7 @@ import msgspec
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import FogError, Unreachable
+from fog_common.system.threads import start_thread
 from fog_common.wire.text import printable
 from fog_coordinator.shell.config import RabbitMQConfig
 from fog_coordinator.shell.rabbitmq import API_ERRORS, call_api, connect_api, describe_api_error
@@ -89,7 +89,7 @@ class AlarmWatcher:
         self._config = config
 
     def start(self) -> None:
-        threading.Thread(target=self._poll_forever, name="broker alarms", daemon=True).start()
+        start_thread("broker alarms", self._poll_forever)
 
     def poll(self) -> None:
         try:

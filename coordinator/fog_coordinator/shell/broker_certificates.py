@@ -5,12 +5,12 @@ The coordinator's own connection would not do: it reaches one host of a cluster,
 
 from __future__ import annotations
 
-import threading
 import time
 from typing import Final
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.bus.tls import certificate_end
+from fog_common.system.threads import start_thread
 from fog_coordinator.attention.certificates import WARN_BEFORE_S
 
 CHECK_INTERVAL_S: Final = 6 * 3600.0
@@ -32,7 +32,7 @@ class BrokerCertificates:
 
     def start(self) -> None:
         if self._endpoints:
-            threading.Thread(target=self._run, name="broker certificates", daemon=True).start()
+            start_thread("broker certificates", self._run)
 
     def check(self) -> float:
         """Ask each host, and return the seconds until the next check."""

@@ -25,6 +25,7 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import FAILOVER_TIMEOUT_S, MqttBus
 from fog_common.errors import FogError
 from fog_common.ids import COORDINATOR
+from fog_common.system.threads import start_thread
 from fog_common.wire import topics
 from fog_coordinator.shell.database import DATABASE_ERRORS, create_engine
 
@@ -146,7 +147,7 @@ def in_background(side: LeaderSide | StandbySide) -> Iterator[None]:
                 except (*DATABASE_ERRORS, FogError) as error:  # the lease and the bus report these
                     log.debug("no handover for now: %s", type(error).__name__)
 
-    threading.Thread(target=run, name="handover", daemon=True).start()
+    start_thread("handover", run)
     try:
         yield
     finally:

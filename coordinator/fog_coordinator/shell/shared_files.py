@@ -18,6 +18,7 @@ from typing import Final
 from blake3 import blake3
 
 from fog_common.files.folder import FolderFileStore
+from fog_common.system.threads import start_thread
 from fog_coordinator.shell.object_store import ObjectStore, describe_store_error, download, is_digest
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ class SharedFiles(FolderFileStore):
         self._wake = threading.Event()
 
     def start(self, on_synced: Callable[[StoreSynced], None]) -> None:
-        threading.Thread(target=self._sync_forever, args=(on_synced,), name="store", daemon=True).start()
+        start_thread("store", self._sync_forever, on_synced)
 
     # -- the core's thread ---------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """The coordinator's term, a number that rises with every start and every change of leader (ADR 69).
 
 The nodes' agents obey only the highest term that they have seen, which fences off a deposed leader. The term is stored
-in the journal, the database that a leader shares with its standby. This module does no I/O.
+in the journal, which a leader shares with its standby. This module does no I/O.
 """
 
 from __future__ import annotations

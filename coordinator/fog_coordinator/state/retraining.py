@@ -1,6 +1,6 @@
 """The state of the retraining loops, as the journal stores it.
 
-A *loop* retrains a served model as labels arrive. The decisions are made in `fog_coordinator.retraining`.
+The decisions are made in `fog_coordinator.retraining`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`fogctl device` manages devices, which run no agent and query served models with plain MQTT messages.
 
 The coordinator records which devices have the right `infer`, that is, may send such requests, and passes that on to the
-serving nodes. The MQTT topics of a device contain its site, the name of its local network.
+serving nodes. The MQTT topics of a device contain its site.
 """
 
 from __future__ import annotations

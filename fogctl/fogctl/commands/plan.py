@@ -94,7 +94,6 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
             if reply.waiting_bytes
             else ""
         )
-        # The replica holder is the node that keeps a copy of the server's checkpoints.
         yield (
             "  disk: "
             f"{reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"

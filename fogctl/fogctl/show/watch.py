@@ -465,14 +465,12 @@ def job_status_lines(status: JobStatus, details: bool = True) -> Iterator[str]:
     yield from (f"  note: {note}" for note in status.notes or ())
     if status.limit:
         yield f"  {status.limit.text}"
-    if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
+    if status.watching:  # nodes that joined late, and wait for a slot
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status, details))
     if details and status.chain:
         yield from ("", *(f"  {line}" for line in chain_lines(status.chain)))
     if status.tasks:
-        # A task is one instance of a role, such as trainer or server. The tier is the kind of its node, such as edge
-        # or cloud, and the site is that node's local network.
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")
         rows = [
             (

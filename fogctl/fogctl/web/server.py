@@ -16,6 +16,7 @@ from typing import Self
 import uvicorn
 
 from fog_common.errors import ConfigError, FogError, explain_os_error
+from fog_common.system.threads import start_thread
 from fogctl.web.access import AccessControl, certificate_names, read_token
 from fogctl.web.app import WebApp
 from fogctl.web.gateway import Gateway
@@ -117,7 +118,7 @@ class WebServer:
         return f"{self.url}/#code={self.access.login_code}" + (f"&/{self._screen}" if self._screen else "")
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._run, name="web", daemon=True).start()
+        start_thread("web", self._run)
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -25,6 +25,7 @@ from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import read_certificate_der
 from fog_common.system.credentials import credential_path, read_credential, write_text_atomically
+from fog_common.system.threads import start_thread
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +165,7 @@ class CertificateRenewer:
     def _start(self, action: str, subject: str, content: bytes) -> None:
         if self._identity is not None and self._busy.acquire(blocking=False):
             arguments = (self._identity, action, subject, content)
-            threading.Thread(target=self._store, args=arguments, name="renewal", daemon=True).start()
+            start_thread("renewal", self._store, *arguments)
 
     def _store(self, identity: IdentityConfig, action: str, subject: str, content: bytes) -> None:
         try:

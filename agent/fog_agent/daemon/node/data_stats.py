@@ -6,7 +6,6 @@ cryptography.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 import msgspec
@@ -14,13 +13,14 @@ import msgspec
 from fog_agent.daemon.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import ConfigError
+from fog_common.system.threads import start_thread
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsWorkItem
 from fog_common.wire.text import printable
 
 
 def measure_in_background(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
     """Start answering the query. `on_event` receives the statistics or a refusal, on another thread."""
-    threading.Thread(target=lambda: on_event(_measure(config, query)), name="data stats", daemon=True).start()
+    start_thread("data stats", lambda: on_event(_measure(config, query)))
 
 
 def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:

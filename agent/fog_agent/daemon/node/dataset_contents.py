@@ -7,13 +7,13 @@ because the agent's daemon imports neither numpy nor torch.
 from __future__ import annotations
 
 import importlib.util
-import threading
 from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec import Struct
 
 from fog_agent.daemon.run_in_child import run_module
+from fog_common.system.threads import start_thread
 from fog_common.wire.data.contents import DatasetContents
 
 
@@ -34,7 +34,7 @@ def inspect_in_background(
         contents = inspect_datasets(dataset_paths, headers_only=True, memory_mb=memory_mb)
         on_event(DatasetsInspected(tuple(contents), generation))
 
-    threading.Thread(target=inspect_and_report, name="data sets", daemon=True).start()
+    start_thread("data sets", inspect_and_report)
 
 
 def inspect_datasets(

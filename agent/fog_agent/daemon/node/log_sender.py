@@ -19,6 +19,7 @@ from fog_agent.daemon.run_in_child import call_in_child
 from fog_agent.shared.config import AgentConfig
 from fog_common.disclosure import Problem
 from fog_common.identity.config import IdentityConfig
+from fog_common.system.threads import start_thread
 from fog_common.wire.control.logs import MAX_LOG_CHUNK_BYTES, MAX_REFUSAL_CHARS, LogChunk, LogQuery, LogReader
 from fog_common.wire.text import printable
 
@@ -40,7 +41,7 @@ class LogSender:
             self._on_chunk(self._read(query, running))
         elif self._busy.acquire(blocking=False):
             arguments = (query, query.reader, running)
-            threading.Thread(target=self._answer_sealed, args=arguments, name="sealed log", daemon=True).start()
+            start_thread("sealed log", self._answer_sealed, *arguments)
 
     def _answer_sealed(self, query: LogQuery, reader: LogReader, running: bool) -> None:
         try:

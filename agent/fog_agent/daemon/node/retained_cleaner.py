@@ -21,6 +21,7 @@ from fog_agent.shared.source_config import SiteBroker
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import FogError
+from fog_common.system.threads import start_thread
 from fog_common.wire.control.retained_jobs import JobEnd
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,7 @@ class RetainedCleaner:
         if jobs != self._jobs:
             self._is_outdated.set()
             self._jobs, self._is_outdated = jobs, threading.Event()
-            threading.Thread(target=self._run, args=(jobs, self._is_outdated), name="retained", daemon=True).start()
+            start_thread("retained", self._run, jobs, self._is_outdated)
 
     def _files_of(self, job: SupervisedJob) -> list[Path]:
         if job.desired is None or job.desired.deployment is None:

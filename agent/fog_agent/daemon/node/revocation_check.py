@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 
 from fog_agent.daemon.revoked_operators import RevocationsChecked
@@ -11,6 +10,7 @@ from fog_agent.daemon.run_in_child import call_in_child
 from fog_common.disclosure import Problem
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.revoked_operators import is_genuine
+from fog_common.system.threads import start_thread
 from fog_common.wire.security.revoked_operators import RevokedOperators
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ def check_in_background(
             log.warning("a list of revoked operators cannot be checked, and holds until this agent ends: %s", result)
         on_event(RevocationsChecked(None if isinstance(result, Problem) else result))
 
-    threading.Thread(target=check, name="revocations", daemon=True).start()
+    start_thread("revocations", check)
 
 
 def _is_genuine(identity: IdentityConfig, revoked: RevokedOperators) -> bool:

@@ -6,7 +6,6 @@ child process decrypts ("opens") them with the node's private key, because the d
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from fog_agent.daemon.run_in_child import call_in_child
 from fog_common.disclosure import Problem
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
+from fog_common.system.threads import start_thread
 
 
 class UnsealingFinished(Struct, frozen=True):
@@ -35,7 +35,7 @@ def unseal_in_background(
             reason = f"its chunks cannot be opened: {reason}"
         on_event(UnsealingFinished(digest, reason))
 
-    threading.Thread(target=unseal_and_report, name="sealed pieces", daemon=True).start()
+    start_thread("sealed pieces", unseal_and_report)
 
 
 def _unseal(identity: IdentityConfig, state_dir: str, digest: str) -> str | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import queue
 import secrets
-import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -29,6 +28,7 @@ from fog_common.errors import FogError, Refused, WireError
 from fog_common.identity.envelopes import seal_envelope
 from fog_common.identity.example_channel import decrypt, encrypt, wrap_for_one_time_key
 from fog_common.identity.keyring import Keyring
+from fog_common.system.threads import start_thread
 from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.data.evidence import Evidence
 from fog_common.wire.data.examples import (
@@ -104,7 +104,7 @@ class LabellingService:
         self._queries = queue.SimpleQueue[ExampleQuery | None]()
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="labelling", daemon=True).start()
+        start_thread("labelling", self._run)
 
     def submit(self, query: ExampleQuery) -> None:
         if self._queries.qsize() < MAX_PENDING_QUERIES:  # otherwise the coordinator repeats it

@@ -18,7 +18,7 @@ def page_out(host_state: HostState, record: CheckpointRecord) -> None:
     """Free the memory of a durable checkpoint's large blobs, which are read from the disk from now on."""
     for blob in record.blobs:
         if is_large(blob.size):
-            # Spare the values that running ops (tensor computations) write their outputs into.
+            # Spare the values that running ops write their outputs into.
             running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
             busy = {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()}
             host_state.refs.page_out(blob, busy)

@@ -1,8 +1,7 @@
 """The types for access control: the rights of nodes, the roles of operators, and the audit log.
 
 The coordinator enforces both: a node's rights decide which of a job's tasks it may run, and an operator's role decides
-which requests that person may send. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is the
-local network that it is in.
+which requests that person may send.
 """
 
 from __future__ import annotations

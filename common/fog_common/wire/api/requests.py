@@ -1,7 +1,6 @@
 """The control API: the requests that operators send to the coordinator, and the type of each reply.
 
-They manage jobs, nodes, and the registry of models, to which versions (`NAME:N`) are pushed. A *rollout* switches a
-serving job to another version. A *loop* retrains a served model as labels arrive, and each retraining is a *cycle*.
+They manage jobs, nodes, and the registry of models, to which versions (`NAME:N`) are pushed.
 
 A request travels as `Request(command, arguments)` on the MQTT topic `ctl/{user}/request~{session}`, where the session
 identifies one client of that user. Unknown arguments are refused. The reply goes to the user's topic that ends in

@@ -51,7 +51,7 @@ class DeltaWriter:
             self._growth_bytes += len(data) - self._shortest_bytes
             has_doubled_since_keyframe = len(encoded) >= 2 * len(self._keyframe)
             if self._growth_bytes < len(encoded) and not has_doubled_since_keyframe:
-                # The site (the node's local network) stays readable, so that a coordinator without the keyframe can
+                # The site stays readable, so that a coordinator without the keyframe can
                 # reach the node.
                 return HeartbeatDelta(data, heartbeat.site)
         self._keyframe = encoded

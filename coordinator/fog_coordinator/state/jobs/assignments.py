@@ -1,7 +1,7 @@
 """The coordinator's assignment of one task of a job to a node, and an index of a job's assignments.
 
-A task without data has a negative `slot`. A worker's *incarnation* rises each time it is started. An *instance* of a
-task is its run in one incarnation on one node, and the task is *live* while it has one.
+A task without data has a negative `slot`. An *instance* of a task is its run in one incarnation on one node, and the
+task is *live* while it has one.
 """
 
 from __future__ import annotations

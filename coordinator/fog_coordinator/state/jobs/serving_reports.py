@@ -1,8 +1,7 @@
 """Reads what the nodes of a serving job report to the coordinator about the model versions that they load.
 
-An *entry* task takes inference requests. If the model is split across nodes, *helpers* compute its later blocks. A task
-is *live* in one incarnation of the node's worker, from one view of the job's placement on. Reports that name another
-incarnation or view are outdated.
+A task is *live* in one incarnation of the node's worker, from one view of the job's placement on. Reports that name
+another incarnation or view are outdated.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The coordinator's account of the bytes and joules that a job uses, in total and by round.
 
 Workers report cumulative usage snapshots (`fog_common.wire.control.usage`), and the growth from one snapshot to the
-next is added to its round. A worker's *incarnation* rises each time it is started, and it then counts from zero again.
-The totals are stored as rows of the journal.
+next is added to its round. A worker counts from zero again with each incarnation. The totals are stored as rows of the
+journal.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ A node is *online* while its connection, which a nonce identifies, is known and 
 restart of the coordinator it is *unknown* until its first message or a long silence, and its tasks count as running
 meanwhile. Otherwise it is *offline*.
 
-The node's daemon, its *agent*, announces a *profile* of its hardware and software, which includes its *tier* (such as
-`edge` or `cloud`) and its *site* (its local network). An operator's *record* of the node overrides those two. `Desired`
-is the message that tells a node what to run.
+A node's agent announces a *profile* of its hardware and software, which includes its tier and its site. An operator's
+*record* of the node overrides those two. `Desired` is the message that tells a node what to run.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 The coordinator's configuration gives the initial records under `nodes:`. Later ones from the command `fogctl node set`
 are kept in the journal, and take precedence. A fleet whose configuration has no `nodes:` is *open*: a node without a
-record is believed to be what its agent announces, and has all rights. A *device* runs no agent, and only sends
-inference requests.
+record is believed to be what its agent announces, and has all rights.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The versions of a model that a serving job serves, as the coordinator stores them in its database.
 
-An *entry* task takes inference requests. If the model is *cut*, or split across nodes, other tasks (the *segments*)
-compute its later blocks.
+If the model is *cut*, or split across nodes, other tasks (the *segments*) compute its later blocks.
 """
 
 from __future__ import annotations
