@@ -7,14 +7,15 @@ further tables, plots and verdicts. A verdict is a sentence that says whether a 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
-from math import sqrt
+from math import inf, sqrt
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.slots import PairMatrixInfo
@@ -83,7 +84,7 @@ def _case_label(case: object) -> str:
     return ", ".join(map(_case_label, case)) if isinstance(case, tuple) else str(case)
 
 
-class TableRow(Struct, frozen=True, kw_only=True):
+class TableRow(Struct, frozen=True):
     """One of our results beside the paper's.
 
     `paper` is None if the paper has no such value. `ours` is None if the case was not run, and `note` then gives the
@@ -92,10 +93,10 @@ class TableRow(Struct, frozen=True, kw_only=True):
 
     row: str
     column: str
-    paper: float | None = None
     ours: float | None = None
-    std: float | None = None
     unit: str = ""
+    paper: float | None = None
+    std: float | None = None
     note: str = ""
     extra_json: dict[str, Any] = {}
     """Additional keys for this row in the JSON report."""
@@ -177,6 +178,12 @@ class ExperimentOutcome(Struct, kw_only=True):
     findings: list[str] = []
     """The pass criteria and the paper's qualitative claims, each with its verdict."""
 
+    def add_verdict(self, claim: str, holds: bool, evidence: str) -> None:
+        self.findings.append(format_verdict(claim, holds, evidence))
+
+    def add_table(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        self.tables.append(ResultTable(title, columns, rows))
+
 
 class Experiment(Struct, frozen=True):
     """An entry in the table of experiments.
@@ -241,9 +248,19 @@ def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
     )
 
 
+def find_cifar(settings: ExperimentSettings) -> str:
+    return find_dataset(("cifar10", "cifar10-subset"), settings.env)
+
+
 def mean_std(values: Sequence[float]) -> tuple[float, float | None]:
     """Return the mean and the sample standard deviation, which is None for a single value."""
     return fmean(values), stdev(values) if len(values) > 1 else None
+
+
+def summary_row(row: str, column: str, values: Sequence[float], unit: str = "", **fields: Any) -> TableRow:
+    """Return a row with the mean and standard deviation of `values`, or with neither if there are none."""
+    mean, std = mean_std(values) if values else (None, None)
+    return TableRow(row, column, mean, unit, std=std, **fields)
 
 
 def mean_row(
@@ -255,21 +272,20 @@ def mean_row(
     note: str = "",
     extra_json: Mapping[str, Any] = {},
 ) -> TableRow:
-    """Return a row with the mean and standard deviation of `values`, which has one value per seed.
-
-    The row's JSON also lists the values themselves, after the keys of `extra_json`.
-    """
-    mean, std = mean_std(values)
-    return TableRow(
-        row=row,
-        column=column,
-        paper=paper,
-        ours=mean,
-        std=std,
-        unit=unit,
-        note=note,
-        extra_json={**extra_json, "values": list(values)},
+    """Return the `summary_row` of one value per seed, whose JSON lists the values after the keys of `extra_json`."""
+    return summary_row(
+        row, column, values, unit, paper=paper, note=note, extra_json={**extra_json, "values": list(values)}
     )
+
+
+def mean_curve(curves: Iterable[Iterable[tuple[float, float]]]) -> list[tuple[float, float]]:
+    """Average curves that have the same x values."""
+    return [(points[0][0], fmean(y for _, y in points)) for points in zip(*curves, strict=True)]
+
+
+def setting_of(setup: Struct, seeds: Iterable[int], **more: Any) -> dict[str, Any]:
+    """Return the parameters that a report lists: the fields of `setup`, then `more`, then the seeds."""
+    return asdict(setup) | more | {"seeds": list(seeds)}
 
 
 def format_verdict(claim: str, holds: bool, evidence: str) -> str:
@@ -281,30 +297,39 @@ STUDENT_T_QUANTILES: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 
 """97.5 % quantile of Student's t with 1, 2, 3 … degrees of freedom."""
 
 
-def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, float, float]:
-    """Return the mean of the paired differences, and the lower and upper end of its 95 % confidence interval.
+def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean, and the lower and upper end of its 95 % confidence interval.
 
-    The interval uses Student's t, and is infinite for a single pair.
+    The interval uses Student's t, and is infinite for a single value.
     """
-    differences = [a - b for a, b in zip(ours, others, strict=True)]
-    if len(differences) < 2:
-        return differences[0], float("-inf"), float("inf")
+    mean = fmean(values)
+    if len(values) < 2:
+        return mean, -inf, inf
     # Beyond the end of the table its last quantile is used, which makes the interval slightly too wide.
-    degrees_of_freedom = min(len(differences) - 1, len(STUDENT_T_QUANTILES))
-    half_width = STUDENT_T_QUANTILES[degrees_of_freedom - 1] * stdev(differences) / sqrt(len(differences))
-    return fmean(differences), fmean(differences) - half_width, fmean(differences) + half_width
+    degrees_of_freedom = min(len(values) - 1, len(STUDENT_T_QUANTILES))
+    half_width = STUDENT_T_QUANTILES[degrees_of_freedom - 1] * stdev(values) / sqrt(len(values))
+    return mean, mean - half_width, mean + half_width
+
+
+def differences(ours: Iterable[float], others: Iterable[float]) -> list[float]:
+    return [one - other for one, other in zip(ours, others, strict=True)]
+
+
+def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, float, float]:
+    """Return the `mean_interval` of the differences between values that are paired by seed."""
+    return mean_interval(differences(ours, others))
 
 
 def format_mean_interval(values: Sequence[float], digits: int = 3) -> str:
     """Format the mean and the half-width of its 95 % confidence interval, as in '0.94 ± 0.01'."""
-    mean, _, high = paired_difference(values, [0.0] * len(values))
+    mean, _, high = mean_interval(values)
     interval = f" ± {high - mean:.2g}" if len(values) > 1 else ""
     return f"{mean:.{digits}g}{interval}"
 
 
 def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
     """Return a `mean_row` whose note gives the 95 % confidence interval of the mean."""
-    _, low, high = paired_difference(values, [0.0] * len(values))
+    _, low, high = mean_interval(values)
     note = f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else ""
     return mean_row(row, column, values, unit, note=note)
 

@@ -30,7 +30,7 @@ from fog_learning.validation.job_reader import job_from, resolve_method, rounds_
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import OpenBackend
 from fog_sim.interfaces import NetworkInterface, Port
-from fog_sim.links import WIRED, LinkModel, NodeModel
+from fog_sim.links import LAN, WIRED, LinkModel, NodeModel
 from fog_sim.network import Connection, SimBroker
 from fog_sim.node import SimNode
 from fog_sim.radio.modes import with_link_grants
@@ -360,6 +360,11 @@ def _interface_traffic(interface: NetworkInterface | None) -> InterfaceTraffic:
     return InterfaceTraffic(interface.sent_bytes, interface.received_bytes, interface.transfer_j)
 
 
+def on_lan(task: FixedTask) -> tuple[LinkModel, None]:
+    """Give a node a LAN link to the broker, and no link to its neighbours."""
+    return LAN, None
+
+
 def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
     """Return the first round that reaches this accuracy, or None if no round does."""
     return next((record for record in history if record.numbers.get("accuracy", 0.0) >= accuracy), None)
@@ -373,4 +378,14 @@ def star_tasks(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
     tasks = [FixedTask(root, root, tier="cloud", site="cloud")]
     return tasks + [
         FixedTask(f"{role.name}-{slot}", role.name, slot, root) for role in data_roles for slot in range(nodes)
+    ]
+
+
+def star_tasks_with_rows(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
+    """Return `star_tasks` that tell the server how many rows they have, on which its choice of nodes may depend."""
+    from fog_lab.papers.backend import open_torch_backend
+
+    data = open_torch_backend(job_from(spec), nodes).rows
+    return [
+        task if task.slot < 0 else replace(task, rows=len(data.train(task.slot))) for task in star_tasks(spec, nodes)
     ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import product
+from statistics import fmean
 from typing import Any, Final, Literal, get_args
 
 import torch
@@ -17,7 +18,15 @@ from msgspec import Struct
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Handle, Ref, RunOp
 from fog_lab.papers.backend import load_dataset_cached
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, format_verdict, mean_row, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    differences,
+    format_verdict,
+    mean_row,
+    setting_of,
+    summary_row,
+)
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.aggregation import Rule
@@ -77,9 +86,7 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
 
         def run_op(request: RunOp) -> dict[str, Any]:
             inputs = {name: values.get(ref) for name, ref in request.refs.items()}
-            params = request.numbers
-            outputs, _ = backend.run(request.op, "server", inputs, params)
-            return outputs
+            return backend.run(request.op, "server", inputs, request.numbers)[0]
 
         for round_number in range(1, self.rounds + 1):
             values = {model: values[model]}
@@ -140,7 +147,7 @@ def run(
     fleet = fleet or HostileFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
-        setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
+        setting=setting_of(fleet, seeds),
         assumptions=[
             *(f"{name}: {description}." for name, description in ATTACKS.items()),
             "The hostile nodes are the same in every run, and know nothing of the rule. Rules have their defaults: "
@@ -165,23 +172,13 @@ def run(
     )
     for partition in PARTITIONS:
         clean = accuracies[partition, "none", "mean"]
-        mean, std = mean_std(clean)
-        outcome.rows.append(
-            TableRow(row=f"{partition}, nobody hostile", column="mean", ours=mean, std=std, unit="accuracy")
-        )
+        outcome.rows.append(summary_row(f"{partition}, nobody hostile", "mean", clean, "accuracy"))
         for attack in ATTACKS:
             for rule in rules:
                 attacked = accuracies[partition, attack, rule]
-                drops = [baseline - accuracy for baseline, accuracy in zip(clean, attacked, strict=True)]
-                accuracy_lost[partition, attack, rule], _ = mean_std(drops)
+                lost = accuracy_lost[partition, attack, rule] = fmean(differences(clean, attacked))
                 outcome.rows.append(
-                    mean_row(
-                        f"{partition}, {attack}",
-                        rule,
-                        attacked,
-                        "accuracy",
-                        extra_json={"lost": accuracy_lost[partition, attack, rule]},
-                    )
+                    mean_row(f"{partition}, {attack}", rule, attacked, "accuracy", extra_json={"lost": lost})
                 )
     outcome.findings = _verdicts(accuracy_lost, rules)
     return outcome

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from functools import lru_cache, partial
 from random import Random
+from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
 import torch
 from msgspec import Struct
-from msgspec.structs import asdict
 from torch import Tensor
 
 from fog_common.privacy.ledger import MemoryLedgerStore
@@ -27,7 +27,14 @@ from fog_lab.papers.attacks.leakage_attacks import (
 )
 from fog_lab.papers.attacks.secure_sum import SecureSum
 from fog_lab.papers.backend import load_dataset_cached, open_backend
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ImageGallery, TableRow, format_verdict, mean_std
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    ImageGallery,
+    format_verdict,
+    setting_of,
+    summary_row,
+)
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.torch_weights import as_arrays, as_weights
@@ -210,7 +217,7 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
         "cuts",
     )
     outcome = ExperimentOutcome(
-        setting=asdict(observer) | {"seeds": list(seeds)},
+        setting=setting_of(observer, seeds),
         assumptions=[
             (
                 "An update is one step of an untrained MLP, and the observer knows the labels. "
@@ -234,17 +241,11 @@ def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -
         ("cuts", "Rebuilt from activations", cuts),
     ):
         for scenario_name, runs in results.items():
-            identified_percent[scenario_name], identified_std = mean_std([100 * score.identified for score in runs])
-            psnr, std = mean_std([score.psnr_db for score in runs])
+            identified = [100 * score.identified for score in runs]
+            identified_percent[scenario_name] = fmean(identified)
             outcome.rows += [
-                TableRow(
-                    row=scenario_name,
-                    column="identified",
-                    ours=identified_percent[scenario_name],
-                    std=identified_std,
-                    unit="%",
-                ),
-                TableRow(row=scenario_name, column="PSNR", ours=psnr, std=std, unit="dB"),
+                summary_row(scenario_name, "identified", identified, "%"),
+                summary_row(scenario_name, "PSNR", [score.psnr_db for score in runs], "dB"),
             ]
         images = {scenario_name: runs[0].images for scenario_name, runs in results.items()}
         originals = next(iter(results.values()))[0].originals

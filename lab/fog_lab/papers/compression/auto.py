@@ -54,7 +54,6 @@ def run_to_target(
     spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
 
     def with_announced_link(task: FixedTask) -> FixedTask:
-        # A task is the server or a trainer. Its slot numbers its part of the data, and is negative for the server.
         # `facts()` is the link as a real node would measure and announce it.
         if task.slot < 0:
             return task

@@ -19,17 +19,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.base import (
-    ExperimentOutcome,
-    ExperimentSettings,
-    Plot,
-    PlotLine,
-    ResultTable,
-    TableRow,
-    find_dataset,
-    format_verdict,
-    mean_std,
-)
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow, find_cifar, mean_row
 from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup, RunHistory
 
 SURVEY_SAVING: Final = 2000
@@ -179,7 +169,7 @@ def _cifar_setup(settings: ExperimentSettings) -> CompressionSetup | None:
     """Return the setup for CIFAR-10, with the four local steps of Ozfatura et al., or None if its files are missing."""
     try:
         return CompressionSetup(
-            data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
+            data=find_cifar(settings),
             model={"name": "lenet5"},
             steps=4,
             batch=20,
@@ -209,42 +199,27 @@ def _report_runs_to_target(
         rounds_to_target = [
             round_number for history in runs if (round_number := history.rounds_to_accuracy(comparison.target))
         ]
-        mean, std = mean_std(rounds_to_target) if rounds_to_target else (None, None)
         note = ""
         if len(rounds_to_target) != len(runs):
             note = f"{len(rounds_to_target)} of {len(runs)} seeds reach the target"
-        outcome.rows.append(
-            TableRow(
-                row=name,
-                column="rounds",
-                paper=prototype_rounds,
-                ours=mean,
-                std=std,
-                note=note,
-                extra_json={"values": rounds_to_target},
-            )
-        )
+        outcome.rows.append(mean_row(name, "rounds", rounds_to_target, paper=prototype_rounds, note=note))
         if note or not all(history.rounds_to_accuracy(comparison.target) for history in dense):
             continue
         in_payload = _mean_bytes(dense, "payload") / _mean_bytes(runs, "payload")
         on_wire = _mean_bytes(dense, "wire") / _mean_bytes(runs, "wire")
         savings[codecs] = in_payload, on_wire
-        outcome.rows.append(
-            TableRow(row=name, column="saving in payload", paper=prototype_saving, ours=in_payload, unit="times")
-        )
-        outcome.rows.append(TableRow(row=name, column="saving on the wire", ours=on_wire, unit="times"))
+        outcome.rows.append(TableRow(name, "saving in payload", in_payload, "times", paper=prototype_saving))
+        outcome.rows.append(TableRow(name, "saving on the wire", on_wire, "times"))
         sizes = (f"{_mean_bytes(runs, kind) / 1e3:,.1f}" for kind in ("up", "down", "wire"))
-        cells.append([str(codecs), f"{mean:.1f}", *sizes, f"{in_payload:.1f}", f"{on_wire:.1f}"])
+        cells.append([str(codecs), f"{fmean(rounds_to_target):.1f}", *sizes, f"{in_payload:.1f}", f"{on_wire:.1f}"])
         byte_use_rows.append(
             [str(codecs), *(f"{fmean(history.parts[use] for history in runs) / 1e3:,.1f}" for use in _BYTE_USE_TITLES)]
         )
     title = f"{comparison.name}, to {comparison.target:g}"
     columns = ("codecs", "rounds", "kB up", "kB down", "kB on the wire", "saving in payload", "saving on the wire")
-    outcome.tables.append(ResultTable(f"{title}: bytes through a trainer's link", columns, cells))
-    outcome.tables.append(
-        ResultTable(
-            f"{title}: kB that all nodes publish, by use", ("codecs", *_BYTE_USE_TITLES.values()), byte_use_rows
-        )
+    outcome.add_table(f"{title}: bytes through a trainer's link", columns, cells)
+    outcome.add_table(
+        f"{title}: kB that all nodes publish, by use", ("codecs", *_BYTE_USE_TITLES.values()), byte_use_rows
     )
     best = max(savings, key=savings.__getitem__, default=None)
     if best is None:
@@ -254,9 +229,7 @@ def _report_runs_to_target(
         in_payload, on_wire = savings[best]
         holds = in_payload >= comparison.min_saving
         evidence = f"{best}: {in_payload:.0f} times, on the wire {on_wire:.0f} times"
-    outcome.findings.append(
-        format_verdict(f"{title}: at least {comparison.min_saving:g} times less payload", holds, evidence)
-    )
+    outcome.add_verdict(f"{title}: at least {comparison.min_saving:g} times less payload", holds, evidence)
 
 
 def _report_full_runs(
@@ -295,7 +268,7 @@ def _report_full_runs(
         "saving in payload",
         "saving on the wire",
     )
-    outcome.tables.append(ResultTable(title, columns, cells))
+    outcome.add_table(title, columns, cells)
     best = max(
         (codecs for codecs in histories if accuracy_lost[codecs] <= ACCURACY_TOLERANCE),
         key=lambda codecs: saving[codecs]["payload"],
@@ -314,12 +287,10 @@ def _report_full_runs(
             (f"local step, of {fleet.steps} a round", saving_per_round * fleet.steps),
         ):
             claim = f"{name}, {codecs}: {SURVEY_SAVING} times fewer bytes up per {unit}, within one point"
-            outcome.findings.append(
-                format_verdict(
-                    claim,
-                    ratio >= SURVEY_SAVING and accuracy_lost[codecs] <= ACCURACY_TOLERANCE,
-                    f"{ratio:,.0f} times, {-100 * accuracy_lost[codecs]:+.2f} points",
-                )
+            outcome.add_verdict(
+                claim,
+                ratio >= SURVEY_SAVING and accuracy_lost[codecs] <= ACCURACY_TOLERANCE,
+                f"{ratio:,.0f} times, {-100 * accuracy_lost[codecs]:+.2f} points",
             )
     lines = [PlotLine(str(codecs), _curve(runs[0])) for codecs, runs in histories.items()]
     outcome.plots.append(

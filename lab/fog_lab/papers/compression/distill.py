@@ -23,6 +23,7 @@ from fog_lab.papers.base import (
     format_verdict,
     mean_row,
     paired_difference,
+    setting_of,
 )
 from fog_lab.papers.compression.distill_runs import PARTITIONS, DistillationResult, DistillationSetup
 
@@ -86,7 +87,7 @@ def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) ->
         rows=[_row(case, seed_runs, setup) for case, seed_runs in results.items()],
         tables=[_bytes_table(results, setup), _mixed_table(results, setup)],
         plots=[plot for index, partition in enumerate(PARTITIONS) for plot in _plots(index + 1, partition, results)],
-        setting={name: getattr(setup, name) for name in setup.__struct_fields__} | {"seeds": list(seeds)},
+        setting=setting_of(setup, seeds),
         findings=[
             *(_verdict_fd_no_worse(partition, results) for partition in PARTITIONS),
             _verdict_accuracy_and_bytes(DSFL, results, setup, 0),

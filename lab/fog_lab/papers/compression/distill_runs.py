@@ -11,11 +11,10 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, on_lan, star_tasks
 from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX
 from fog_learning.core.evaluation.source_contributions import metrics_by_slot
 from fog_learning.data.known import DATASETS
-from fog_sim.links import LAN
 
 PARTITIONS: Final[dict[str, dict[str, Any]]] = {
     "IID": {"kind": "iid"},
@@ -99,8 +98,7 @@ class DistillationSetup(Struct, frozen=True, kw_only=True):
     def simulate(self, spec_arguments: dict[str, Any], partition: str, seed: int) -> DistillationResult:
         """Run all rounds of the job that `spec` builds from `spec_arguments`."""
         spec = self.spec(partition=partition, seed=seed, **spec_arguments)
-        # Simulates the tasks on fixed nodes. Each has a LAN link to other sites, and no second one within its site.
-        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
+        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=on_lan, seed=seed)
         payload: dict[int, int] = {}
 
         def record_payload(round_number: int) -> None:

@@ -10,9 +10,16 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedFleetResult, first_round_reaching, star_tasks
+from fog_lab.papers.fixed_fleet import (
+    CLOUD_NODE,
+    FixedFleet,
+    FixedFleetResult,
+    first_round_reaching,
+    on_lan,
+    star_tasks,
+)
 from fog_learning.job.compression_scheme import Scheme
-from fog_sim.links import LAN, NodeModel
+from fog_sim.links import NodeModel
 
 SLOW_NODE: Final = NodeModel(op_overhead_s=0.5)
 """A deliberately slow node. The simulator (FixedFleet) checks once per virtual second whether to stop, so shorter
@@ -127,7 +134,7 @@ class CompressionSetup(Struct, frozen=True, kw_only=True):
         fixed_fleet = FixedFleet(
             spec,
             tasks,
-            links=lambda task: (LAN, None),
+            links=on_lan,
             node_model=lambda task: CLOUD_NODE if task.tier == "cloud" else SLOW_NODE,
             seed=seed,
             replica_holder=tasks[1].name,

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_lab.papers.backend import open_backend, open_torch_backend
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings
 from fog_lab.papers.fcddt.table2 import COLUMNS
 from fog_lab.papers.fcddt.training import TrainingSetup
 from fog_learning.core.backend import OpResult
@@ -75,21 +75,17 @@ def report_exactness(outcome: ExperimentOutcome, settings: ExperimentSettings, n
         {dtype: partial(weight_differences, replace(short, dtype=dtype)) for dtype in ("float64", "float32")},
         f"{name}, exactness",
     )
-    outcome.tables.append(
-        ResultTable(
-            f"{name}: largest difference from the uncut model's weights after {STEPS} steps, {BATCH} examples a node",
-            ("type", *COLUMNS, "initial weights"),
-            [
-                [dtype, *(f"{value:.1e}" for value in (*result.by_method.values(), result.initial))]
-                for dtype, result in results.items()
-            ],
-        )
+    outcome.add_table(
+        f"{name}: largest difference from the uncut model's weights after {STEPS} steps, {BATCH} examples a node",
+        ("type", *COLUMNS, "initial weights"),
+        [
+            [dtype, *(f"{value:.1e}" for value in (*result.by_method.values(), result.initial))]
+            for dtype, result in results.items()
+        ],
     )
     difference = results["float64"].by_method["FCDDT"]
-    outcome.findings.append(
-        format_verdict(
-            f"{name}: in float64, FCDDT's weights are within {FLOAT64_TOLERANCE:g} of the uncut model's",
-            difference <= FLOAT64_TOLERANCE,
-            f"{difference:.1e}",
-        )
+    outcome.add_verdict(
+        f"{name}: in float64, FCDDT's weights are within {FLOAT64_TOLERANCE:g} of the uncut model's",
+        difference <= FLOAT64_TOLERANCE,
+        f"{difference:.1e}",
     )

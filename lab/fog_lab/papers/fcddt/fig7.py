@@ -12,7 +12,7 @@ from statistics import fmean
 
 import msgspec
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_dataset, mean_row
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_cifar, mean_row
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
@@ -35,7 +35,7 @@ def run(
     seeds = settings.seed_range(full=3, quick=1)
     steps = QUICK_STEPS if settings.quick else STEPS
     base_setup = setup or TrainingSetup(
-        data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
+        data=find_cifar(settings),
         model={"name": "lenet5"},
         steps=steps,
         lr=0.05,
@@ -69,7 +69,6 @@ def run(
         outcome.rows.append(
             mean_row(f"B={batch}", "FCDDT", accuracies, "accuracy", extra_json={"batch": batch, **step_bytes.as_json()})
         )
-    outcome.tables.append(byte_table.table())
     outcome.plots = [
         Plot(
             name="batch",
@@ -87,5 +86,5 @@ def run(
         f"Best at B={best_batch:g} ({best_accuracy:.3f}), smallest batch {smallest_accuracy:.3f}: "
         f"with the same number of steps a larger batch is {effect}."
     )
-    outcome.findings.append(byte_table.finding())
+    byte_table.report(outcome)
     return outcome

@@ -14,15 +14,7 @@ from typing import Final
 
 import msgspec
 
-from fog_lab.papers.base import (
-    ExperimentOutcome,
-    ExperimentSettings,
-    Plot,
-    PlotLine,
-    find_dataset,
-    format_verdict,
-    mean_row,
-)
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_cifar, mean_row
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
@@ -48,7 +40,7 @@ def run(
     straggler_rates = rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES)
     seeds = settings.seed_range(full=3, quick=1)
     base = setup or TrainingSetup(
-        data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
+        data=find_cifar(settings),
         model={"name": "lenet5"},
         nodes=NODES,
         steps=100 if settings.quick else 400,
@@ -111,9 +103,8 @@ def run(
             lines=lines,
         )
     ]
-    outcome.tables.append(byte_table.table())
     _report_verdicts(outcome, accuracy, batches, straggler_rates)
-    outcome.findings.append(byte_table.finding())
+    byte_table.report(outcome)
     return outcome
 
 
@@ -130,24 +121,18 @@ def _report_verdicts(
     outcome.findings.append(f"Accuracy lost from rate {low:g} to {high:g}: {summary}.")
     small_batch_loss = accuracy_lost[batches[0]]
     large_batch_loss = max(accuracy_lost[batch] for batch in batches[-2:])
-    outcome.findings.append(
-        format_verdict(
-            "the paper's shape, first part: the larger the batch, the less is lost (smallest against largest)",
-            small_batch_loss > accuracy_lost[batches[-1]],
-            summary,
-        )
+    outcome.add_verdict(
+        "the paper's shape, first part: the larger the batch, the less is lost (smallest against largest)",
+        small_batch_loss > accuracy_lost[batches[-1]],
+        summary,
     )
-    outcome.findings.append(
-        format_verdict(
-            "the paper's shape, second part: the two largest batches lose less than 0.05",
-            large_batch_loss < 0.05,
-            f"{large_batch_loss:+.3f}",
-        )
+    outcome.add_verdict(
+        "the paper's shape, second part: the two largest batches lose less than 0.05",
+        large_batch_loss < 0.05,
+        f"{large_batch_loss:+.3f}",
     )
-    outcome.findings.append(
-        format_verdict(
-            "the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)",
-            small_batch_loss >= 0.1,
-            f"{small_batch_loss:+.3f}",
-        )
+    outcome.add_verdict(
+        "the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)",
+        small_batch_loss >= 0.1,
+        f"{small_batch_loss:+.3f}",
     )

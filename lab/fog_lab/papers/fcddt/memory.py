@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import ENDED_STATES
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_dataset, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_cifar, format_verdict
 from fog_lab.papers.fcddt.table2 import COLUMNS
 from fog_lab.papers.fcddt.training import Column, TrainingSetup
 from fog_lab.papers.fcddt.vgg16 import vgg_setup
@@ -39,7 +39,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     """Run the experiment."""
     if sys.platform != "linux":
         raise ConfigError("fcddt-memory reads the peak memory of processes from /proc, which only Linux has")
-    setup = vgg_setup(find_dataset(("cifar10", "cifar10-subset"), settings.env))
+    setup = vgg_setup(find_cifar(settings))
     peaks: dict[Column, dict[str, float]] = {}
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,
@@ -54,7 +54,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     front, trainer = peaks["FCDDT"][DATA_NODE], peaks["FL"][DATA_NODE]
     return ExperimentOutcome(
         rows=[
-            TableRow(row=place, column=column, ours=round(peaks[column][place]), unit="MB")
+            TableRow(place, column, round(peaks[column][place]), "MB")
             for place in (DATA_NODE, CLOUD)
             for column in COLUMNS
         ],

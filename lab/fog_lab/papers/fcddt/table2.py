@@ -11,7 +11,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, format_verdict, mean_row
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, mean_curve, mean_row
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
@@ -20,7 +20,6 @@ from fog_lab.papers.fcddt.training import (
     TrainingSetup,
     bytes_per_step,
     count_training_rows,
-    mean_curve,
 )
 
 PAPER: Final[dict[str, dict[Column, float]]] = {
@@ -65,8 +64,7 @@ def run(
     byte_table = TrafficTable("model", "method")  # the traffic is per training step
     for name, setup in setups.items():
         compare_methods(outcome, settings, name, setup, PAPER.get(name, {}), seeds, row_count, byte_table)
-    outcome.tables.append(byte_table.table())
-    outcome.findings.append(byte_table.finding())
+    byte_table.report(outcome)
     return outcome
 
 
@@ -104,13 +102,11 @@ def compare_methods(
         Plot(name=name.lower(), title=f"{name}: accuracy on the test set", x="step", y="accuracy", lines=lines)
     )
     gap = abs(means["FCDDT"] - means["CC"])
-    outcome.findings.append(format_verdict(f"{name}: |FCDDT - CC| <= 0.01", gap <= 0.01, f"{gap:.4f}"))
+    outcome.add_verdict(f"{name}: |FCDDT - CC| <= 0.01", gap <= 0.01, f"{gap:.4f}")
     if paper:
         shortfall = {column: paper[column] - means[column] for column in COLUMNS}
         worst = max(shortfall, key=lambda column: shortfall[column])
         evidence = f"worst: {worst} {means[worst]:.4f} against {paper[worst]:.3f}"
-        outcome.findings.append(
-            format_verdict(
-                f"{name}: every value within 0.02 of the paper's or above", shortfall[worst] <= 0.02, evidence
-            )
+        outcome.add_verdict(
+            f"{name}: every value within 0.02 of the paper's or above", shortfall[worst] <= 0.02, evidence
         )

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, find_dataset
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, find_cifar
 from fog_lab.papers.fcddt import vgg16
 from fog_lab.papers.fcddt.table2 import CURVE_POINTS, compare_methods
 from fog_lab.papers.fcddt.training import (
@@ -32,7 +32,7 @@ STEPS, QUICK_STEPS = 1000, 200
 
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `steps`."""
-    dataset_name = find_dataset(("cifar10", "cifar10-subset"), settings.env)
+    dataset_name = find_cifar(settings)
     image_count = count_training_rows(dataset_name, settings)
     seeds = settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
@@ -71,6 +71,5 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
     compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, image_count, byte_table)
     vgg = vgg16.vgg_setup(dataset_name, settings.quick, vgg16.has_gpu())
     vgg16.report_vgg(outcome, settings, replace(vgg, steps=steps or vgg.steps), image_count, byte_table)
-    outcome.tables.append(byte_table.table())
-    outcome.findings.append(byte_table.finding())
+    byte_table.report(outcome)
     return outcome

@@ -15,21 +15,12 @@ from __future__ import annotations
 from functools import partial
 from math import ceil, lcm
 from statistics import fmean
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_lab.papers.base import (
-    ExperimentOutcome,
-    ExperimentSettings,
-    Plot,
-    PlotLine,
-    ResultTable,
-    TableRow,
-    format_verdict,
-    mean_std,
-)
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow, summary_row
 from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Method, Network, TrafficResult, simulate
 
 PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
@@ -155,11 +146,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         (nodes, name): _report_mean_cost(nodes, case, results[f"{nodes} FNs", name], outcome)
         for (nodes, name), case in columns.items()
     }
-    fcddt_columns = [
-        "FCDDT",
-        *(sync_column_name(replace(learning, sync_every=every)) for every in LONGER_SYNC_INTERVALS),
-    ]
-    for name in fcddt_columns:
+    for name in (case.name for case in traffic_cases(learning) if case.method == "FCDDT"):
         _report_ratios(outcome, means, name)
         _report_order(outcome, means, name)
     _report_added_delay(outcome, means)
@@ -202,9 +189,6 @@ def _report_mean_cost(
     nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome
 ) -> MeanCost:
     """Add the delay and the bandwidth of one case to the outcome, and return them."""
-    paper_delay, paper_load = PAPER[nodes].get(case.method, (None, None))
-    delay, delay_std = mean_std([result.delay_us for result in results])
-    load, load_std = mean_std([100 * result.load for result in results])
     values = case.learning.values_per_step(case.method)
     tensors = results[0].learning_bytes
     headers = results[0].header_bytes
@@ -216,29 +200,21 @@ def _report_mean_cost(
         "bytes_of_headers": headers,
         "mbit_s_measured": fmean(result.mbit_s for result in results),
     }
-    name = f"{nodes} FNs"
-    outcome.rows.append(
-        TableRow(
-            row=name,
-            column=case.name,
-            paper=paper_delay,
-            ours=delay,
-            std=delay_std,
-            unit="us",
-            extra_json=extra_json,
-        )
-    )
-    bandwidth_row = TableRow(
-        row=name,
-        column=f"{case.name} bandwidth",
-        paper=paper_load,
-        ours=load,
-        std=load_std,
-        unit="%",
-        extra_json=extra_json,
-    )
-    outcome.rows.append(bandwidth_row)
-    return MeanCost(delay, load)
+    return _report_cost(outcome, nodes, case.name, case.method, results, extra_json=extra_json)
+
+
+def _report_cost(
+    outcome: ExperimentOutcome, nodes: int, column: str, method: Method, results: list[TrafficResult], **fields: Any
+) -> MeanCost:
+    """Add a row for the delay and one for the bandwidth, and return their means over the seeds."""
+    paper_delay, paper_load = PAPER[nodes].get(method, (None, None))
+    delays = [result.delay_us for result in results]
+    loads = [100 * result.load for result in results]
+    outcome.rows += [
+        summary_row(f"{nodes} FNs", column, delays, "us", paper=paper_delay, **fields),
+        summary_row(f"{nodes} FNs", f"{column} bandwidth", loads, "%", paper=paper_load, **fields),
+    ]
+    return MeanCost(fmean(delays), fmean(loads))
 
 
 def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
@@ -254,20 +230,14 @@ def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], Mean
                 ours = means[nodes, numerator][index] / means[nodes, name][index]
                 if name != "FL" or fcddt == "FCDDT":  # CC/FL is the same for every FCDDT column, so add it once
                     outcome.rows.append(
-                        TableRow(
-                            row=f"{nodes} FNs",
-                            column=f"{numerator}/{name} {unit}",
-                            paper=paper_ratio,
-                            ours=ours,
-                            unit="ratio",
-                        )
+                        TableRow(f"{nodes} FNs", f"{numerator}/{name} {unit}", ours, "ratio", paper=paper_ratio)
                     )
                 cells.append(f"{ours:.2f} ({paper_ratio:.2f})")
         table_rows.append(cells)
     columns = [
         f"{numerator}/{denominator} {unit}" for unit in ("delay", "bandwidth") for numerator, denominator in pairs
     ]
-    outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], table_rows))
+    outcome.add_table(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], table_rows)
 
 
 def _report_order(
@@ -279,9 +249,7 @@ def _report_order(
             str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]
         ]
         evidence = f"wrong at {', '.join(violations)} FNs" if violations else "at every size"
-        outcome.findings.append(
-            format_verdict(f"{scenario}order {fcddt} < FL < CC in {metric}, 4 to 18 FNs", not violations, evidence)
-        )
+        outcome.add_verdict(f"{scenario}order {fcddt} < FL < CC in {metric}, 4 to 18 FNs", not violations, evidence)
 
 
 def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost]) -> None:
@@ -315,9 +283,7 @@ def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str]
         f"{method} {ours[method]:+.0%}, paper {paper_growth[method]:+.0%}" for method in COMPARED_METHODS
     )
     claim = f"{scenario}: delays grow from {small} to {large} FNs at least half as much as the paper's"
-    outcome.findings.append(
-        format_verdict(claim, all(ours[method] >= paper_growth[method] / 2 for method in COMPARED_METHODS), evidence)
-    )
+    outcome.add_verdict(claim, all(ours[method] >= paper_growth[method] / 2 for method in COMPARED_METHODS), evidence)
 
 
 def _report_bytes(outcome: ExperimentOutcome) -> None:
@@ -341,13 +307,11 @@ def _report_bytes(outcome: ExperimentOutcome) -> None:
         "formula (tensors)",
         "Mbit/s of all traffic",
     )
-    outcome.tables.append(ResultTable("Bytes of learning per FN and step", columns, rows))
-    outcome.findings.append(
-        format_verdict(
-            "simulated bytes are within 5 % of the formula, and headers",
-            not violations,
-            "; ".join(violations) or f"{len(learning_rows)} of {len(learning_rows)}",
-        )
+    outcome.add_table("Bytes of learning per FN and step", columns, rows)
+    outcome.add_verdict(
+        "simulated bytes are within 5 % of the formula, and headers",
+        not violations,
+        "; ".join(violations) or f"{len(learning_rows)} of {len(learning_rows)}",
     )
 
 
@@ -364,12 +328,8 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
             low, high = batch_size_bounds(hidden, sync)
             rows.append([str(sync), str(hidden), *cells, f"{low:.0f} < B < {high:.0f}" if low < high else "nowhere"])
     columns = ["sync_every", "h", *(f"B={batch}" for batch in BATCHES), "bounds of B"]
-    outcome.tables.append(
-        ResultTable(
-            "Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)",
-            columns,
-            rows,
-        )
+    outcome.add_table(
+        "Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)", columns, rows
     )
     points = [(200, 64, 1), (200, 64, 2), (100, 64, 2), (600, 64, 2), (600, 64, 5)]
     if not settings.quick:
@@ -408,13 +368,11 @@ def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSetting
         "order in delay",
         "order in bytes",
     ]
-    outcome.tables.append(ResultTable("The same in simulated delay, 10 FNs", columns, simulated_rows))
-    outcome.findings.append(
-        format_verdict(
-            "the order in delay is the order in bytes at the points simulated",
-            not mismatches,
-            "; ".join(mismatches) or f"{len(points)} points",
-        )
+    outcome.add_table("The same in simulated delay, 10 FNs", columns, simulated_rows)
+    outcome.add_verdict(
+        "the order in delay is the order in bytes at the points simulated",
+        not mismatches,
+        "; ".join(mismatches) or f"{len(points)} points",
     )
 
 
@@ -450,9 +408,7 @@ def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, s
         f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, "
         "within one point"
     )
-    outcome.findings.append(
-        format_verdict(claim, abs(base_load - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base_load:.1f} %")
-    )
+    outcome.add_verdict(claim, abs(base_load - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base_load:.1f} %")
     for name in BASE_LOAD_TRAFFIC:
         _report_base_load_table(
             outcome,
@@ -469,19 +425,11 @@ def _report_base_load_table(
     for nodes, by_method in results.items():
         table_rows.append([str(nodes)])
         for method, seed_runs in by_method.items():
-            delay, delay_std = mean_std([result.delay_us for result in seed_runs])
-            load, load_std = mean_std([100 * result.load for result in seed_runs])
-            means[nodes, method] = MeanCost(delay, load)
-            paper_us, paper_load = PAPER[nodes].get(method, (None, None))
             # `busiest` is the traffic offered to the busiest link, as a fraction of its rate.
             note = "overloaded" if any(result.busiest > 1 for result in seed_runs) else ""
             rates = {"access_bits_s": BASE_LOAD_NETWORK.access_bits_s, "trunk_bits_s": BASE_LOAD_NETWORK.trunk_bits_s}
-            make_row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)
-            outcome.rows.append(
-                make_row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us")
-            )
-            outcome.rows.append(
-                make_row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%")
+            delay, load = means[nodes, method] = _report_cost(
+                outcome, nodes, f"{scenario}: {method}", method, seed_runs, note=note, extra_json=rates
             )
             table_rows[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
     busiest = max(
@@ -491,13 +439,9 @@ def _report_base_load_table(
     if busiest > 1:
         title += "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing"
     columns = [f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%")]
-    outcome.tables.append(ResultTable(title, ["FNs", *columns], table_rows))
-    outcome.findings.append(
-        format_verdict(
-            f"{scenario}: every link carries its traffic",
-            busiest <= 1,
-            f"the busiest is offered {busiest:.0%} of its rate",
-        )
+    outcome.add_table(title, ["FNs", *columns], table_rows)
+    outcome.add_verdict(
+        f"{scenario}: every link carries its traffic", busiest <= 1, f"the busiest is offered {busiest:.0%} of its rate"
     )
     if busiest <= 1:
         _report_order(outcome, means, "FCDDT", f"{scenario}: ")

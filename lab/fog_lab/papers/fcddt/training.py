@@ -11,13 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from statistics import fmean
 from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, ResultTable, format_verdict
-from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, format_verdict
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, on_lan, star_tasks
 from fog_learning.data.known import known_shape
 from fog_learning.methods.centralized import costs as centralized
 from fog_learning.methods.fcddt import costs as fcddt
@@ -25,7 +24,6 @@ from fog_learning.methods.fcddt.plan import Plan, cut_points
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_sim.costs import OpenBackend
-from fog_sim.links import LAN
 
 Column = Literal["CC", "FL", "FCDDT"]
 METHOD: Final[dict[Column, str]] = {"CC": "centralized", "FL": "fedavg", "FCDDT": "fcddt"}
@@ -140,7 +138,7 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         return FixedFleet(
             job,
             star_tasks(job, self.nodes),
-            links=lambda task: (LAN, None),  # each node has one network interface, on a LAN
+            links=on_lan,
             backend=backend,
             seed=seed,
             redraw_s=self.redraw_s,
@@ -212,11 +210,6 @@ def count_training_rows(data: str, settings: ExperimentSettings) -> int:
     return len(load_dataset(data, {}, settings.env).train_y)
 
 
-def mean_curve(curves: Sequence[Sequence[tuple[float, float]]]) -> list[tuple[float, float]]:
-    """Mean of curves with the same steps."""
-    return [(points[0][0], fmean(value for _, value in points)) for points in zip(*curves, strict=True)]
-
-
 class TrafficTable:
     """Collects the bytes of an experiment's runs, to report them as a table and a verdict."""
 
@@ -227,6 +220,10 @@ class TrafficTable:
 
     def add(self, *name: str, step_bytes: StepBytes) -> None:
         self.lines.append((name, step_bytes))
+
+    def report(self, outcome: ExperimentOutcome) -> None:
+        outcome.tables.append(self.table())
+        outcome.findings.append(self.finding())
 
     def table(self) -> ResultTable:
         columns = (

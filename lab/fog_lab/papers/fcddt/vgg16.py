@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, find_dataset, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, find_cifar
 from fog_lab.papers.fcddt.table2 import CURVE_POINTS, compare_methods
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
@@ -32,15 +32,14 @@ CPU_QUICK_TEST_IMAGES = 500
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
     """Run the experiment."""
-    dataset_name = find_dataset(("cifar10", "cifar10-subset"), settings.env)
+    dataset_name = find_cifar(settings)
     image_count = count_training_rows(dataset_name, settings)
     vgg = vgg_setup(dataset_name, settings.quick, has_gpu())
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     outcome.setting = {"data": dataset_name, "training images": image_count, "momentum": vgg.momentum}
     byte_table = TrafficTable("model", "method")
     report_vgg(outcome, settings, vgg, image_count, byte_table)
-    outcome.tables.append(byte_table.table())
-    outcome.findings.append(byte_table.finding())
+    byte_table.report(outcome)
     return outcome
 
 
@@ -85,9 +84,7 @@ def report_vgg(
     worst = min(row.ours or 0.0 for row in outcome.rows if row.row == "VGG16")
     rules = trivial_accuracies(load_dataset(vgg.data, {}, settings.env))
     evidence = ", ".join(f"{name} {accuracy:.4f}" for name, accuracy in {"worst method": worst, **rules}.items())
-    outcome.findings.append(
-        format_verdict("VGG16: every method beats the trivial rules", worst > max(rules.values()), evidence)
-    )
+    outcome.add_verdict("VGG16: every method beats the trivial rules", worst > max(rules.values()), evidence)
     report_exactness(outcome, settings, "VGG16", vgg)
 
 

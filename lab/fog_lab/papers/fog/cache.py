@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, star_tasks
 
 NON_IID_PARTITION: Final = {"kind": "shards", "shards_per_node": 2}
@@ -95,18 +95,12 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
         for round_number, accuracy in zip(case.rounds, accuracies[arm], strict=True):
             values = [_accuracy(run, round_number) for run in runs]
             outcome.rows.append(
-                TableRow(
-                    row=arm,
-                    column=f"accuracy, round {round_number}",
-                    ours=accuracy,
-                    unit="accuracy",
-                    extra_json={"values": values},
-                )
+                TableRow(arm, f"accuracy, round {round_number}", accuracy, "accuracy", extra_json={"values": values})
             )
         if shared_fraction:
             # `far` holds the bytes that each node exchanged with other sites.
             shared_mb[arm] = fmean(run.far["keeper"].total / 1e6 for run in runs)
-            outcome.rows.append(TableRow(row=arm, column="rows up and down", ours=shared_mb[arm], unit="MB"))
+            outcome.rows.append(TableRow(arm, "rows up and down", shared_mb[arm], "MB"))
     no_sharing, *_, iid = accuracies.values()
     for index, round_number in enumerate(case.rounds):
         gap = iid[index] - no_sharing[index]
@@ -116,10 +110,8 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Experime
                 f"{gained / gap:.0%} of {100 * gap:.2f} points, "
                 f"{100 * gained / megabytes:.3g} points per MB, {megabytes:.3g} MB"
             )
-            outcome.findings.append(
-                format_verdict(
-                    f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence
-                )
+            outcome.add_verdict(
+                f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence
             )
     lines = [PlotLine(arm, list(zip(map(float, case.rounds), curve, strict=True))) for arm, curve in accuracies.items()]
     outcome.plots.append(Plot(name="accuracy", title="accuracy", x="round", y="accuracy", lines=lines))

@@ -128,7 +128,6 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
     @cache
     def utility(slots: frozenset[int]) -> float:
         """Run FedAvg on these slots with the default number of local steps, and return the negated test loss."""
-        # `run` takes the op, a task name, inputs and params, and returns outputs and metrics.
         model = backend.run("init", "", {}, {})[0]
         training_rounds = rounds if slots else 0  # the empty subset keeps the initial model
         for round_number in range(1, training_rounds + 1):

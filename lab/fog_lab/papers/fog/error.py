@@ -15,7 +15,6 @@ from typing import Any, Final
 
 import torch
 from msgspec import Struct
-from msgspec.structs import asdict
 
 from fog_lab.papers.backend import open_backend
 from fog_lab.papers.base import (
@@ -24,6 +23,7 @@ from fog_lab.papers.base import (
     format_mean_interval,
     format_verdict,
     mean_row_with_interval,
+    setting_of,
 )
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask
 from fog_learning.core.backend import OpResult
@@ -106,8 +106,7 @@ class RingFleet(Struct, frozen=True, kw_only=True):
         heads = [
             FixedTask(f"head-{index}", "aggregator", parent="server", site="hub") for index in range(self.clusters)
         ]
-        # A slot numbers a trainer's part of the data. A trainer is a small device (the tier "thing"), and each ring is
-        # a site (a local network) named after its head.
+        # Each ring is a site, named after its head.
         head_of_slot = [head.name for head in heads for _ in range(self.members)]
         trainers = [
             FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(head_of_slot)
@@ -159,7 +158,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             for (iterations, partition, uplink), seed_runs in runs.items()
             for name in ("accuracy", "d2d_mb", "seconds")
         ],
-        setting=asdict(fleet) | {"turns": list(iteration_counts), "seeds": list(seeds)},
+        setting=setting_of(fleet, seeds, turns=list(iteration_counts)),
         assumptions=[
             (
                 "Accuracy is the mean of the last five rounds. "

@@ -28,7 +28,8 @@ from fog_lab.papers.base import (
     TableRow,
     find_dataset,
     format_verdict,
-    mean_std,
+    setting_of,
+    summary_row,
 )
 from fog_lab.papers.fog.accuracy import accuracy_by_round
 from fog_lab.papers.fog.costs import LATENCY_S, RoundCost, simulate_round_cost
@@ -128,8 +129,7 @@ def compare_with_stars(
         settings.run_all({point: partial(simulate_round_cost, workload, point) for point in all_points}, "costs"),
     )
     return ExperimentOutcome(
-        setting={name: getattr(workload, name) for name in workload.__struct_fields__}
-        | {"points": len(points), "seeds": list(seeds)},
+        setting=setting_of(workload, seeds, points=len(points)),
         rows=[row for point in points for row in _rows(results, point)],
         tables=[
             table for wiring, group in _group_by_wiring(all_points).items() for table in _tables(results, wiring, group)
@@ -185,23 +185,19 @@ def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
         "totals": _means([cost.totals(rounds) for rounds in results.rounds_to_target(point)]),
         "against_matched_star": results.mean_savings(point, point.matched_star),
     }
-    rows = []
     note = "" if savings else f"accuracy {results.target:g} not reached"
-    for key, paper in PAPER_SAVINGS.items():
-        mean, std = mean_std([saved[key] for saved in savings]) if savings else (None, None)
-        rows.append(
-            TableRow(
-                row=str(point),
-                column=key,
-                paper=paper,
-                ours=mean,
-                std=std,
-                unit="fraction",
-                note=note,
-                extra_json=extra_json,
-            )
+    return [
+        summary_row(
+            str(point),
+            key,
+            [saved[key] for saved in savings],
+            "fraction",
+            paper=paper,
+            note=note,
+            extra_json=extra_json,
         )
-    return rows
+        for key, paper in PAPER_SAVINGS.items()
+    ]
 
 
 def _tables(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> list[ResultTable]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentOutcome, TableRow, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, TableRow
 from fog_lab.papers.fog.grid import ClusterSchedule, Workload
 
 LIVE_WORKLOAD: Final = Workload(data="digits", hidden=64, clusters=2, batch=32, local_steps=10)
@@ -47,40 +47,25 @@ def report_live_runs(
             "d2d": sent_bytes["d2d"],
             "through the cloud's broker": _cloud_broker_bytes(status),
         }
-        rows = [
-            TableRow(row=name, column=f"{method} {label}", ours=count / rounds, unit="B per round")
-            for label, count in traffic.items()
-        ]
+        rows = [TableRow(name, f"{method} {label}", count / rounds, "B per round") for label, count in traffic.items()]
         outcome.rows += [
             *rows,
-            TableRow(row=name, column=f"{method} accuracy", ours=status["metrics"]["accuracy"], unit="fraction"),
+            TableRow(name, f"{method} accuracy", status["metrics"]["accuracy"], "fraction"),
         ]
-    # A row's `ours` is our result, as opposed to the paper's.
     measured = {row.column: row.ours for row in outcome.rows if row.row == name and row.ours is not None}
     extra_json = {"live": True, "cluster_size": CLUSTER_SIZE, "devices": devices}
     saving = 1 - measured["fog between layers"] / measured["fedavg between layers"]
     gap = measured["fedavg accuracy"] - measured["fog accuracy"]
     outcome.rows.append(
         TableRow(
-            row=name,
-            column="between_layers_saved",
-            ours=saving,
-            unit="fraction",
-            extra_json=extra_json,
-            note="a broadcast counted once",
+            name, "between_layers_saved", saving, "fraction", extra_json=extra_json, note="a broadcast counted once"
         )
     )
-    outcome.rows.append(TableRow(row=name, column="accuracy_gap", ours=gap, unit="fraction", extra_json=extra_json))
+    outcome.rows.append(TableRow(name, "accuracy_gap", gap, "fraction", extra_json=extra_json))
     stray_bytes = sum(status["stray_bytes"] for status in statuses.values())
-    outcome.findings.append(
-        format_verdict("live: no byte of a site's own traffic at another broker", stray_bytes == 0, f"{stray_bytes} B")
-    )
-    outcome.findings.append(
-        format_verdict(
-            "live: fog sends less between layers than fedavg",
-            saving > 0,
-            f"{saving:.0%} less, gap in accuracy {gap:+.3f}",
-        )
+    outcome.add_verdict("live: no byte of a site's own traffic at another broker", stray_bytes == 0, f"{stray_bytes} B")
+    outcome.add_verdict(
+        "live: fog sends less between layers than fedavg", saving > 0, f"{saving:.0%} less, gap in accuracy {gap:+.3f}"
     )
     outcome.simulated.append(
         f"{name}: nothing is simulated. Agents, workers and brokers ran on this machine, and trained with torch for "

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.papers.backend import open_backend
@@ -25,6 +25,7 @@ from fog_lab.papers.base import (
     PlotLine,
     format_verdict,
     mean_row_with_interval,
+    setting_of,
     verdict_above,
 )
 from fog_sim.links import PRESETS, CellModel, Fleet, MobilityModel
@@ -168,7 +169,7 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             )
             for metric in ("seconds", "joules")
         ],
-        setting=asdict(fleet) | {"speeds_m_s": list(speeds), "seeds": list(seeds)},
+        setting=setting_of(fleet, seeds, speeds_m_s=list(speeds)),
         assumptions=[
             (
                 "Nodes move by random waypoints through one cell, and have WiFi to those within 100 m. "

@@ -23,9 +23,7 @@ from msgspec.structs import replace
 from fog_lab.papers.base import (
     ExperimentOutcome,
     ExperimentSettings,
-    ResultTable,
     TableRow,
-    format_verdict,
     mean_row,
     verdict_above,
     verdict_accuracy_above,
@@ -96,17 +94,13 @@ def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> Non
         [arm, *(f"{fmean(curve.best.alone[source] for curve in results.curves[arm]):.3f}" for source in SOURCES)]
         for arm in PER_SOURCE_ARMS
     ]
-    outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], per_source_rows))
+    outcome.add_table("Accuracy of each source alone", ["method", *VIEWS], per_source_rows)
     last_epoch_rows = [
         [arm, f"{fmean(curve.ratings[-1].together for curve in results.curves[arm]):.3f}"] for arm in ARMS
     ]
     columns = ("method", "one answer, or the ensemble")
-    outcome.tables.append(
-        ResultTable(
-            "Accuracy where training stopped: it may still rise while the validation loss does",
-            columns,
-            last_epoch_rows,
-        )
+    outcome.add_table(
+        "Accuracy where training stopped: it may still rise while the validation loss does", columns, last_epoch_rows
     )
     outcome.findings += [
         verdict_accuracy_above(
@@ -163,30 +157,22 @@ def _report_parameters(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
     published = replace(setup, **PUBLISHED_WIDTHS)
     sizes = {arm: (count_parameters(setup, arm), count_parameters(published, arm)) for arm in ARMS}
     for arm, (ours, _) in sizes.items():
-        outcome.rows.append(
-            TableRow(
-                row=arm, column="parameters", ours=float(ours), unit="values", note="all nodes together, by formula"
-            )
-        )
+        outcome.rows.append(TableRow(arm, "parameters", float(ours), "values", note="all nodes together, by formula"))
     cells = [[arm, *(f"{size:,}" for size in arm_sizes)] for arm, arm_sizes in sizes.items()]
-    outcome.tables.append(
-        ResultTable(
-            "Parameters of all nodes together, by formula",
-            ("method", _format_width(setup), _format_width(published)),
-            cells,
-        )
+    outcome.add_table(
+        "Parameters of all nodes together, by formula",
+        ("method", _format_width(setup), _format_width(published)),
+        cells,
     )
     for width_index, width_setup in enumerate((setup, published)):
         for arm in JOINT_ARMS:
             largest_other = max(size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS)
             ratio = sizes[arm][width_index] / largest_other
             evidence = f"{ratio:.2f} times the largest of the others"
-            outcome.findings.append(
-                format_verdict(
-                    f"parameters: {arm} has more than the others, at most twice as many; {_format_width(width_setup)}",
-                    1 < ratio <= 2,
-                    evidence,
-                )
+            outcome.add_verdict(
+                f"parameters: {arm} has more than the others, at most twice as many; {_format_width(width_setup)}",
+                1 < ratio <= 2,
+                evidence,
             )
 
 
@@ -235,7 +221,7 @@ def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSetti
         "seconds per epoch",
         "part of the time that links without limits take",
     )
-    outcome.tables.append(ResultTable("Network and time, over the links of all sources, up and down", columns, rows))
+    outcome.add_table("Network and time, over the links of all sources, up and down", columns, rows)
     outcome.assumptions.append(f"Images travel once, one byte a pixel: {image_bytes(setup):,.0f} B by formula.")
     for joint_arm, arm in product(JOINT_ARMS, AVERAGED_ARMS):
         outcome.findings.append(
@@ -273,10 +259,8 @@ def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> No
             f"{summary}; {_format_width(width_setup)}."
         )
     columns = ("width", "against", *JOINT_ARMS)
-    outcome.tables.append(
-        ResultTable(
-            "Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows
-        )
+    outcome.add_table(
+        "Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows
     )
 
 
@@ -284,16 +268,9 @@ def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSett
     """Time one epoch of the LEAF model on this machine."""
     published_setup = replace(setup, **PUBLISHED_WIDTHS)
     timings = {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}
-    # `run_all` calls each function, and returns the results under the same keys.
     for arm, cpu_s in settings.run_all(timings, _format_width(published_setup)).items():
         outcome.rows.append(
-            TableRow(
-                row=arm,
-                column=f"one epoch, {_format_width(published_setup)}",
-                ours=cpu_s,
-                unit="CPU s",
-                note="measured, one thread",
-            )
+            TableRow(arm, f"one epoch, {_format_width(published_setup)}", cpu_s, "CPU s", note="measured, one thread")
         )
 
 

@@ -144,7 +144,7 @@ class JointModel:
         self._backend = backend
         initial_branches = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
         rows_by_source = {f"rows{slot}": branch["rows"] for slot, branch in enumerate(initial_branches)}
-        # The rows (examples) that all sources have in common, with their labels.
+        # The rows that all sources have in common, with their labels.
         self._rows = backend.run("align", "", rows_by_source, {})[0]["rows"]
         self._branches = [{"weights": _to_channels_last(branch["weights"])} for branch in initial_branches]
         self._segment = backend.run("segment_init", "", {}, {"segment": 0})[0]

@@ -14,7 +14,7 @@ from statistics import fmean
 import torch
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, mean_row, verdict_above
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, mean_row, verdict_accuracy_above
 from fog_lab.papers.fpl.learning import SOURCES, FiveSourceSetup, JointModel, open_arm_backend
 from fog_lab.papers.fpl.runs import FULL_SETUP, JOINT_ARMS, QUICK_SETUP
 from fog_learning.core.evaluation.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
@@ -115,18 +115,11 @@ def _report_comparison(
     shares = {
         stage: [measured.share for measured in contributions] for stage, contributions in contributions_by_stage.items()
     }
-    # Each claim holds if its first list exceeds its second. The factor 100 gives percentage points.
     outcome.findings += [
-        verdict_above(
-            f"{arm}: the share falls once the source is noise",
-            shares[BEFORE_NOISE],
-            shares[WITH_NOISE],
-            " points",
-            100.0,
+        verdict_accuracy_above(
+            f"{arm}: the share falls once the source is noise", shares[BEFORE_NOISE], shares[WITH_NOISE]
         ),
-        verdict_above(
-            f"{arm}: it is below that without noise", shares[WITHOUT_NOISE], shares[WITH_NOISE], " points", 100.0
-        ),
+        verdict_accuracy_above(f"{arm}: it is below that without noise", shares[WITHOUT_NOISE], shares[WITH_NOISE]),
     ]
     lines = [
         PlotLine(

@@ -8,6 +8,7 @@ averaging of the named layers only (C2 is a convolution), and "transfer images" 
 from __future__ import annotations
 
 from itertools import pairwise
+from statistics import fmean
 from typing import Final
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, mean_row, mean_std, verdict_above
@@ -49,28 +50,22 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
         for arm, seed_costs in simulate_costs(settings, results, PAPER).items()
     }
     joules = {arm: [training.joules for training in trainings] for arm, trainings in costs.items()}
-    split_learning_j = mean_std(joules["SL"])[0]
+    split_learning_j = fmean(joules["SL"])
     split_learning_kwh, _ = PAPER["SL"]
     for arm, (kwh, grams) in PAPER.items():
         mean, std = mean_std(joules[arm])
-        radio_j = mean_std([training.radio_j for training in costs[arm]])[0]
+        radio_j = fmean([training.radio_j for training in costs[arm]])
         grams_per_joule = GRAMS_PER_KWH / JOULES_PER_KWH
         outcome.rows += [
             mean_row(arm, "energy", joules[arm], "J", kwh * JOULES_PER_KWH, note=f"radio {radio_j / mean:.0%}"),
+            TableRow(arm, "energy to SL", mean / split_learning_j, "ratio", paper=kwh / split_learning_kwh),
             TableRow(
-                row=arm,
-                column="energy to SL",
-                paper=kwh / split_learning_kwh,
-                ours=mean / split_learning_j,
-                unit="ratio",
-            ),
-            TableRow(
-                row=arm,
-                column="carbon",
+                arm,
+                "carbon",
+                grams_per_joule * mean,
+                "g of CO2",
                 paper=grams,
-                ours=grams_per_joule * mean,
                 std=None if std is None else grams_per_joule * std,
-                unit="g of CO2",
                 note="derived",
             ),
         ]

@@ -13,7 +13,7 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict, mean_row
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, format_verdict, mean_row, setting_of
 from fog_lab.papers.inference.early_exit_runs import (
     EXIT_OPTIONS,
     PAYLOADS,
@@ -60,8 +60,7 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
         {setup.data: partial(setup.accuracy_without_heads) for setup in setups}, seeds, "without"
     )
     outcome = ExperimentOutcome(
-        setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__}
-        | {"data": list(runs), "seeds": list(seeds)},
+        setting=setting_of(first_setup, seeds, data=list(runs)),
         assumptions=[
             (
                 f"The device has block {first_setup.exits[0]}, the edge {first_setup.exits[1]}, the cloud the others. "
@@ -94,7 +93,7 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Exper
             f"thresholds from {seed_runs[0].held_out_rows} held-out training rows"
         )
         cells = [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS]
-        outcome.tables.append(ResultTable(title, COLUMNS, cells))
+        outcome.add_table(title, COLUMNS, cells)
     outcome.findings = _verdicts(first_setup, runs[first_setup.data])
     return outcome
 

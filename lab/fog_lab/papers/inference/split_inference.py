@@ -16,8 +16,9 @@ from functools import partial
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, format_verdict
 from fog_lab.papers.inference.split_fleet import open_live_testbed
 from fog_lab.papers.inference.split_runs import (
     REQUEST_PERIOD_S,
@@ -101,9 +102,7 @@ class AutoComparison(Struct, frozen=True):
 def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
     """Run the experiment. Tests override `grid`."""
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
-    outcome = ExperimentOutcome(
-        setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions()
-    )
+    outcome = ExperimentOutcome(setting=asdict(grid), assumptions=_assumptions())
     outcome.simulated = [
         "Jobs, the choice of the cut, messages and outputs come from foglearn's real code. "
         "In the simulator, times follow from FLOPs and bytes, and each serving option (way) runs on nodes of its own, "
@@ -235,7 +234,7 @@ def _report(
     for title, _, metrics in groups:
         is_simulated = metrics[0].all_j is not None
         columns = (*COLUMNS, *SIMULATED_COLUMNS) if is_simulated else COLUMNS
-        outcome.tables.append(ResultTable(f"{environment}: {title}", columns, [_cells(each) for each in metrics]))
+        outcome.add_table(f"{environment}: {title}", columns, [_cells(each) for each in metrics])
     for comparison in comparisons:
         auto = comparison.auto
         unit, _ = OBJECTIVE_METRICS[auto.way.objective]
@@ -245,10 +244,10 @@ def _report(
         ):
             outcome.rows.append(
                 TableRow(
-                    row=f"{environment}: {comparison.title}",
-                    column=column,
-                    ours=comparison.objective_value(row_metrics),
-                    unit=unit,
+                    f"{environment}: {comparison.title}",
+                    column,
+                    comparison.objective_value(row_metrics),
+                    unit,
                     note=note,
                 )
             )
@@ -284,20 +283,18 @@ def _report(
     all_metrics = [each for _, _, metrics in groups for each in metrics]
     wrong_answers = sum(each.wrong for each in all_metrics)
     requests = sum(each.requests for each in all_metrics)
-    outcome.findings.append(
-        format_verdict(
-            f"{environment}: each request has the whole model's answer",
-            not wrong_answers,
-            f"{wrong_answers} of {requests} do not",
-        )
+    outcome.add_verdict(
+        f"{environment}: each request has the whole model's answer",
+        not wrong_answers,
+        f"{wrong_answers} of {requests} do not",
     )
     if adaptation is not None:
         outcome.rows += [
             TableRow(
-                row=f"{environment}: the link becomes {change.link}",
-                column="followed after",
-                ours=change.after_s,
-                unit="s",
+                f"{environment}: the link becomes {change.link}",
+                "followed after",
+                change.after_s,
+                "s",
                 note=change.taken,
             )
             for change in adaptation.moves

@@ -50,7 +50,7 @@ class SimTestbed:
             cloud=NODE_MODELS["cloud"],
             cloud_link=WAN,
         )
-        # The device and the edge node share a site (local network), which is called "home".
+        # The device and the edge node share a site, which is called "home".
         self._world = Simulation(
             [NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend
         )

@@ -16,7 +16,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.base import paired_difference
+from fog_lab.papers.base import mean_interval
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask, star_tasks
 from fog_learning.data.random_streams import stream
 from fog_learning.environments.animation.flight import FlightRecord, record_flight
@@ -142,7 +142,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         run = run_local(job, on_round=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds))
         cpu_s = time.process_time() - started_at
         assert isinstance(run.backend, TorchBackend)
-        # `run.own` holds each agent's final weights by its number, and a round's `numbers` are its metrics.
+        # `run.own` holds each agent's final weights by its number.
         networks = [run.backend.models.build_module() for _ in run.own]
         for agent, network in enumerate(networks):
             network.load_state_dict(run.own[agent])
@@ -210,8 +210,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 
 def format_with_interval(values: Sequence[float], format_spec: str = ".3f") -> str:
     """The mean, and its 95 % interval if there are several values."""
-    # The differences from zero are the values themselves.
-    mean, low, high = paired_difference(values, [0.0] * len(values))
+    mean, low, high = mean_interval(values)
     if len(values) > 1:
         return f"{mean:{format_spec}} ({low:{format_spec}} to {high:{format_spec}})"
     return f"{mean:{format_spec}}"

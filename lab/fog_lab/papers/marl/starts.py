@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from fog_lab.papers.base import (
     ExperimentOutcome,
@@ -157,8 +158,7 @@ def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) 
         ],
         tables=[_gains_table(columns)],
         plots=[Plot(name="served", title="Unseen layouts", x="updates", y="served fraction", lines=lines)],
-        setting={name: getattr(study, name) for name in study.__struct_fields__}
-        | {"learning rates": LEARNING_RATES, "seeds": list(seeds)},
+        setting=asdict(study) | {"learning rates": LEARNING_RATES, "seeds": list(seeds)},
         findings=[
             verdict_above(
                 f"the {META_LEARNED} start serves more than the {other} one, in the {mean_column}",

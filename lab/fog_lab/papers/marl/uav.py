@@ -23,6 +23,8 @@ from fog_lab.papers.base import (
     PlotLine,
     ResultTable,
     TableRow,
+    differences,
+    mean_curve,
     mean_row,
     verdict_above,
 )
@@ -65,11 +67,11 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Experiment
     sizes = settings.run_all({name: partial(team.measure_update_bytes, name) for name in LEARNERS}, "bytes")
     served = {name: [run.served for run in seed_runs] for name, seed_runs in runs.items()}
     baseline_rows = [
-        TableRow(row="served fraction", column="random flight", ours=fmean(map(team.random_served_fraction, seeds))),
+        TableRow("served fraction", "random flight", fmean(map(team.random_served_fraction, seeds))),
         TableRow(
-            row="served fraction",
-            column="optimum",
-            ours=optimal_served_fraction(UAV_SETTINGS, team.agents),
+            "served fraction",
+            "optimum",
+            optimal_served_fraction(UAV_SETTINGS, team.agents),
             note="computed: a planner that steers all UAVs",
         ),
     ]
@@ -117,26 +119,22 @@ def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
 
     for name in (INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD):
         yield TableRow(
-            row="vdn serves more than",
-            column=name,
-            paper=PAPER_VDN_GAIN,
-            ours=percent_above(served["vdn"], served[name]),
-            unit="%",
+            "vdn serves more than", name, percent_above(served["vdn"], served[name]), "%", paper=PAPER_VDN_GAIN
         )
     for share in CONVERGENCE_SHARES:
         qmix, vdn = ([run.updates_to_reach(share) for run in runs[name]] for name in ("qmix", "vdn"))
         note = f"more in {sum(ours > other for ours, other in zip(qmix, vdn, strict=True))} of {len(vdn)} seeds"
         yield TableRow(
-            row="qmix needs more than vdn",
-            column=f"updates to {share:.0%}",
+            "qmix needs more than vdn",
+            f"updates to {share:.0%}",
+            percent_above(qmix, vdn),
+            "%",
             paper=PAPER_QMIX_SLOWDOWN,
-            ours=percent_above(qmix, vdn),
-            unit="%",
             note=note,
         )
     qmix_cpu_s = [run.cpu_s for run in runs["qmix"]]
     vdn_cpu_s = [run.cpu_s for run in runs["vdn"]]
-    yield TableRow(row="qmix needs more than vdn", column="CPU", ours=percent_above(qmix_cpu_s, vdn_cpu_s), unit="%")
+    yield TableRow("qmix needs more than vdn", "CPU", percent_above(qmix_cpu_s, vdn_cpu_s), "%")
     for name, values in served.items():
         yield mean_row("served fraction", name, values)
 
@@ -166,11 +164,7 @@ def _means_table(runs: _Runs) -> ResultTable:
 
 
 def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
-    gains = {
-        name: [ours - other for ours, other in zip(served["vdn"], values, strict=True)]
-        for name, values in served.items()
-        if name != "vdn"
-    }
+    gains = {name: differences(served["vdn"], values) for name, values in served.items() if name != "vdn"}
     rows = [
         [name, format_with_interval(seed_gains, "+.3f"), f"{sum(gain > 0 for gain in seed_gains)} of {len(seed_gains)}"]
         for name, seed_gains in gains.items()
@@ -199,13 +193,7 @@ def _bytes_table(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
 
 
 def _plot(runs: _Runs) -> Plot:
-    lines = []
-    for name, seed_runs in runs.items():
-        mean_curve = []
-        for seed_points in zip(*(run.curve for run in seed_runs), strict=True):
-            updates, _ = seed_points[0]
-            mean_curve.append((updates, fmean(served for _, served in seed_points)))
-        lines.append(PlotLine(name, mean_curve))
+    lines = [PlotLine(name, mean_curve(run.curve for run in seed_runs)) for name, seed_runs in runs.items()]
     return Plot(
         name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines
     )

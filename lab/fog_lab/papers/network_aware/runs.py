@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 
 from fog_lab.papers.base import (
     ExperimentOutcome,
@@ -22,10 +22,9 @@ from fog_lab.papers.base import (
     Plot,
     PlotLine,
     ResultTable,
-    TableRow,
     format_verdict,
     mean_row,
-    mean_std,
+    summary_row,
     verdict_above,
 )
 from fog_lab.papers.network_aware.fleet import OffloadingFleet, PointCosts, mean_component
@@ -89,6 +88,17 @@ def planned_accuracy(fleet: OffloadingFleet, model: str, make_plan: PlanFactory,
     return train_and_evaluate(fleet, model, seed, *make_plan(seed))
 
 
+def costs_table(costs: Mapping[Any, list[PointCosts]], axis_name: str, title_suffix: str) -> ResultTable:
+    """Return the mean over the seeds of each component of the costs, with a row for each case."""
+    cells = [
+        [case, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
+        for case, seed_costs in costs.items()
+    ]
+    return ResultTable(
+        f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells
+    )
+
+
 def sweep_costs(
     outcome: ExperimentOutcome,
     settings: ExperimentSettings,
@@ -108,25 +118,14 @@ def sweep_costs(
     )
     costs = dict(zip(cases, runs.values(), strict=True))
     for case, seed_costs in costs.items():
-        ours, std = mean_std([cost.unit for cost in seed_costs])
+        unit_costs = [cost.unit for cost in seed_costs]
         extra_json = {component: mean_component(seed_costs, component) for component in COST_COMPONENTS}
         outcome.rows.append(
-            TableRow(
-                row=f"{axis_name} {case}{title_suffix}",
-                column="unit cost",
-                ours=ours,
-                std=std,
-                unit="per point",
-                extra_json=extra_json,
+            summary_row(
+                f"{axis_name} {case}{title_suffix}", "unit cost", unit_costs, "per point", extra_json=extra_json
             )
         )
-    cells = [
-        [case, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
-        for case, seed_costs in costs.items()
-    ]
-    outcome.tables.append(
-        ResultTable(f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells)
-    )
+    outcome.tables.append(costs_table(costs, axis_name, title_suffix))
     cases_are_numbers = all(case.replace(".", "", 1).isdigit() for case in costs)
     if cases_are_numbers:
         lines = [

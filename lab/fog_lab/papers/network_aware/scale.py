@@ -87,15 +87,10 @@ def _measure_series(title: str, sizes: Sequence[tuple[int, int]], limit_s: int) 
         row = f"{nodes} nodes, {intervals} intervals"
         measurement = run_in_subprocess(case, error_cost_kind, nodes, intervals, *extra_arguments, limit_s=limit_s)
         if isinstance(measurement, str):
-            return [*rows, TableRow(row=row, column=title, unit="s", note=measurement)]
+            return [*rows, TableRow(row, title, unit="s", note=measurement)]
         rows.append(
             TableRow(
-                row=row,
-                column=title,
-                ours=measurement["plan_s"],
-                unit="s",
-                note=f"{measurement['gb']:.2g} GB",
-                extra_json=dict(measurement),
+                row, title, measurement["plan_s"], "s", note=f"{measurement['gb']:.2g} GB", extra_json=dict(measurement)
             )
         )
     return rows

@@ -21,19 +21,16 @@ from msgspec.structs import replace
 from fog_lab.papers.base import (
     ExperimentOutcome,
     ExperimentSettings,
-    ResultTable,
-    TableRow,
-    format_verdict,
     mean_row,
-    mean_std,
+    summary_row,
     verdict_above,
     verdict_accuracy_above,
 )
-from fog_lab.papers.network_aware.fleet import SETTINGS, OffloadingFleet, Setting, mean_component
+from fog_lab.papers.network_aware.fleet import SETTINGS, OffloadingFleet, Setting
 from fog_lab.papers.network_aware.runs import (
-    COST_COMPONENTS,
     PlanFactory,
     cost_seeds,
+    costs_table,
     new_outcome,
     planned_accuracy,
     planned_costs,
@@ -95,28 +92,11 @@ def _report_costs(
     costs = {setting: runs[setting] for setting in SETTINGS}
     unit_costs = {setting: [each.unit for each in seed_costs] for setting, seed_costs in costs.items()}
     for setting, values in unit_costs.items():
-        ours, std = mean_std(values)
         _, paper_cost = PAPER[setting]
         outcome.rows.append(
-            TableRow(
-                row=f"{setting}, {interpretation}",
-                column="unit cost",
-                paper=paper_cost,
-                ours=ours,
-                std=std,
-                unit="per point",
-            )
+            summary_row(f"{setting}, {interpretation}", "unit cost", values, "per point", paper=paper_cost)
         )
-    # Each cell is the mean over the seeds of one component of the costs.
-    cells = [
-        [setting, *(f"{mean_component(seed_costs, component):.3f}" for component in COST_COMPONENTS)]
-        for setting, seed_costs in costs.items()
-    ]
-    outcome.tables.append(
-        ResultTable(
-            f"Costs per point, and fractions of the points; {interpretation}", ("setting", *COST_COMPONENTS), cells
-        )
-    )
+    outcome.tables.append(costs_table(costs, "setting", f"; {interpretation}"))
     outcome.findings += [
         verdict_above(
             f"{interpretation}: {cheaper} costs less than {costlier}", unit_costs[costlier], unit_costs[cheaper]
@@ -136,12 +116,10 @@ def _report_costs(
             mean_row(interpretation, f"saving of B against A, f = {error_cost:g}", savings, "fraction", paper_saving)
         )
         if error_cost == fleet.error_cost:
-            outcome.findings.append(
-                format_verdict(
-                    f"{interpretation}: B saves at least the paper's {paper_saving:.0%}",
-                    ours >= paper_saving,
-                    f"{ours:.0%}",
-                )
+            outcome.add_verdict(
+                f"{interpretation}: B saves at least the paper's {paper_saving:.0%}",
+                ours >= paper_saving,
+                f"{ours:.0%}",
             )
 
 

@@ -102,12 +102,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     ) -> None:
         simulated_mean, standard_error = simulated
         note = f"paper: the formula; ± {standard_error:.2g} standard error"
-        outcome.rows.append(
-            TableRow(row=claim, column="formula, simulation", paper=formula, ours=simulated_mean, unit=unit, note=note)
-        )
+        outcome.rows.append(TableRow(claim, "formula, simulation", simulated_mean, unit, paper=formula, note=note))
         evidence = f"{formula:.4f} by formula, {simulated_mean:.4f} ± {standard_error:.4f} simulated"
         if exact:
-            outcome.findings.append(format_verdict(claim, abs(simulated_mean - formula) < 4 * standard_error, evidence))
+            outcome.add_verdict(claim, abs(simulated_mean - formula) < 4 * standard_error, evidence)
         else:
             outcome.findings.append(f"{claim}, an approximation: {evidence}.")
 

@@ -12,6 +12,8 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
+from msgspec.structs import asdict
+
 from fog_lab.papers.base import (
     ExperimentOutcome,
     ExperimentSettings,
@@ -93,7 +95,7 @@ def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> Exper
         rows=list(_rows(runs)),
         tables=[_means_table(runs), _differences_table(runs), _per_node_table(runs)],
         plots=[_plot(runs, partition) for partition in PARTITIONS],
-        setting={name: getattr(fleet, name) for name in fleet.__struct_fields__}
+        setting=asdict(fleet)
         | {
             "seeds": list(seeds),
             "lr": [f"{partition} {name} {config.lr:g}" for (partition, name), config in cases.items()],

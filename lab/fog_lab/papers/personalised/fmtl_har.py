@@ -17,7 +17,7 @@ import numpy as np
 
 from fog_common.wire.api.slots import PairMatrixInfo
 from fog_common.wire.control.pair_matrix import unpack_pair_matrix
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, HeatMap, ResultTable, TableRow, format_verdict
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, HeatMap, TableRow, format_verdict
 from fog_lab.papers.personalised.fmtl_runs import GLOBAL, LOCAL, MEAN_REGULARISED, MOCHA, HarRun
 from fog_lab.papers.personalised.har import FEATURES_NOTE, TimeSplit, har_file
 from fog_learning.core.arrays import Array
@@ -130,12 +130,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
             ]
         )
         outcome.findings.append(_verdict(split_name, error_reduction[GLOBAL]))
-    outcome.tables.append(
-        ResultTable(
-            "Points of error that MOCHA saves, ± paired standard error",
-            ("test part", GLOBAL, LOCAL, MEAN_REGULARISED),
-            error_reduction_rows,
-        )
+    outcome.add_table(
+        "Points of error that MOCHA saves, ± paired standard error",
+        ("test part", GLOBAL, LOCAL, MEAN_REGULARISED),
+        error_reduction_rows,
     )
     # A result's `pairs` is Ω, with one value for each pair of persons. A method's `pairs` is the title of its plot.
     omega = unpack_pair_matrix(results[JUDGED_SPLITS[0], MOCHA, seeds[0]].pairs)
@@ -175,9 +173,7 @@ def _row(name: str, model: str, weight: float | None, errors: Array) -> TableRow
     notes = [f"prototype {PROTOTYPE_ERRORS[model]}" if is_cross_validated else f"weight {weight:g}"]
     if len(seed_means) > 1:
         notes.append(f"seeds {seed_means.min():.2f} to {seed_means.max():.2f}")
-    return TableRow(
-        row=name, column=model, paper=None, ours=mean, std=standard_error, unit="% error", note=", ".join(notes)
-    )
+    return TableRow(name, model, mean, "% error", std=standard_error, note=", ".join(notes))
 
 
 def _verdict(name: str, error_reduction: Array) -> str:

@@ -8,7 +8,7 @@ report's labels, an evaluation is a "rating", and the server's learning rate is 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from statistics import fmean, geometric_mean
 from typing import Any, Final
@@ -16,13 +16,16 @@ from typing import Any, Final
 from fog_lab.papers.base import (
     ExperimentOutcome,
     ExperimentSettings,
+    HeatMap,
+    ImageGallery,
     Plot,
     PlotLine,
     ResultTable,
     TableRow,
     format_verdict,
     mean_row,
-    mean_std,
+    setting_of,
+    summary_row,
 )
 from fog_lab.papers.stragglers.fedbuff_runs import DROP_STRAGGLERS_JOB, SIMULATION_NOTES, StragglerFleet, TimeToAccuracy
 
@@ -51,6 +54,9 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
 BUFFER_OF_ONE_JOB: Final = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.99}}
 """The server's learning rate is 0.99 because job validation refuses 1 with this buffer."""
 
+RunsByCase = Mapping[tuple[str, str], Sequence[TimeToAccuracy]]
+"""The runs of all seeds, by partition and job."""
+
 
 def run(
     settings: ExperimentSettings,
@@ -76,24 +82,11 @@ def run(
     }
     untargeted_results = settings.run_per_seed(untargeted_cases, seeds, "without a target")
     return ExperimentOutcome(
-        rows=[
-            time_row(f"{partition} to {targets[partition]:g}", name, seed_results)
-            for (partition, name), seed_results in results.items()
-        ]
+        rows=time_rows(results, targets)
         + [_worst_accuracy_row(name, seed_results) for name, seed_results in untargeted_results.items()],
         tables=[_table(results, seeds)],
-        plots=[
-            _plot(
-                partition,
-                {
-                    name: seed_results[0]
-                    for (run_partition, name), seed_results in results.items()
-                    if run_partition == partition
-                },
-            )
-            for partition in targets
-        ],
-        setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
+        plots=first_seed_plots(results, targets),
+        setting=setting_of(fleet, seeds),
         findings=[
             _verdict(partition, targets[partition], results[partition, BUFFERED], results[partition, SYNC])
             for partition in targets
@@ -114,7 +107,6 @@ def run(
 def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableRow:
     """Return a report row with the mean time to the target over the seeds, or without a time if any seed missed it."""
     times = [run_result.seconds for run_result in results if run_result.seconds is not None]
-    mean, std = mean_std(times) if len(times) == len(results) else (None, None)
     note = (
         f"{fmean(run_result.updates for run_result in results):.0f} updates, "
         f"staleness {fmean(run_result.staleness for run_result in results):.1f}"
@@ -124,15 +116,8 @@ def time_row(row: str, column: str, results: Sequence[TimeToAccuracy]) -> TableR
             f"; {len(results) - len(times)} of {len(results)} seeds miss the target, "
             f"last accuracy {fmean(run_result.curve[-1][1] for run_result in results):.3f}"
         )
-    return TableRow(
-        row=row,
-        column=column,
-        ours=mean,  # our measurement, as opposed to a figure from the paper
-        std=std,
-        unit="s",
-        note=note,
-        extra_json={"values": [run_result.seconds for run_result in results]},
-    )
+    extra_json = {"values": [run_result.seconds for run_result in results]}
+    return summary_row(row, column, times if len(times) == len(results) else [], "s", note=note, extra_json=extra_json)
 
 
 def _worst_accuracy_row(name: str, results: Sequence[TimeToAccuracy]) -> TableRow:
@@ -142,7 +127,7 @@ def _worst_accuracy_row(name: str, results: Sequence[TimeToAccuracy]) -> TableRo
     return mean_row("iid, worst rating of the second half", name, lowest, "accuracy", note=note)
 
 
-def _table(results: Mapping[tuple[str, str], Sequence[TimeToAccuracy]], seeds: Sequence[int]) -> ResultTable:
+def _table(results: RunsByCase, seeds: Sequence[int]) -> ResultTable:
     rows = [
         [*case, *("-" if run_result.seconds is None else f"{run_result.seconds:.1f}" for run_result in seed_results)]
         for case, seed_results in results.items()
@@ -152,9 +137,23 @@ def _table(results: Mapping[tuple[str, str], Sequence[TimeToAccuracy]], seeds: S
     )
 
 
-def _plot(partition: str, results: Mapping[str, TimeToAccuracy]) -> Plot:
-    lines = [PlotLine(name, run_result.curve) for name, run_result in results.items()]
-    return Plot(name=partition, title=f"{partition}, first seed", x="simulated seconds", y="accuracy", lines=lines)
+def time_rows(results: RunsByCase, targets: Mapping[str, float]) -> list[TableRow]:
+    return [
+        time_row(f"{partition} to {targets[partition]:g}", name, runs) for (partition, name), runs in results.items()
+    ]
+
+
+def first_seed_plots(results: RunsByCase, partitions: Iterable[str]) -> list[Plot | HeatMap | ImageGallery]:
+    return [
+        Plot(
+            name=partition,
+            title=f"{partition}, first seed",
+            x="simulated seconds",
+            y="accuracy",
+            lines=[PlotLine(name, runs[0].curve) for (each, name), runs in results.items() if each == partition],
+        )
+        for partition in partitions
+    ]
 
 
 def _verdict(

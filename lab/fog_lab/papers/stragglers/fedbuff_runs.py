@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, star_tasks
-from fog_sim.links import LAN, NodeModel
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, on_lan, star_tasks
+from fog_sim.links import NodeModel
 
 QUORUM: Final = 0.8
 DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s": 0.0}}
@@ -46,7 +46,6 @@ class TimeToAccuracy(Struct, frozen=True):
 
         history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
         target_round = first_round_reaching(target, history)
-        # A round's record has its metrics in `numbers`.
         rounds_to_target = history[: (target_round or history[-1]).round]
         return cls(
             None if target_round is None else target_round.closed_at,
@@ -111,11 +110,10 @@ class StragglerFleet(Struct, frozen=True, kw_only=True):
         """Run a job, extended by `job_sections`, until it reaches the target or has had `max_evaluations`."""
         spec = self.spec(job_sections, partition, max_evaluations, seed)
         slowdown_factors = self.slowdown_factors(seed)
-        # Each task (the server or a trainer) has its own node. The server holds no data, so its slot is -1.
         fixed_fleet = FixedFleet(
             spec,
             star_tasks(spec, self.nodes),
-            links=lambda task: (LAN, None),  # the link to the broker, and no device-to-device link
+            links=on_lan,
             node_model=lambda task: (
                 CLOUD_NODE if task.slot < 0 else NodeModel(flops=self.flops / slowdown_factors[task.slot])
             ),

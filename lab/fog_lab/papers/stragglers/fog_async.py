@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine
-from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask
-from fog_lab.papers.stragglers.fedbuff import time_row
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, setting_of
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask, on_lan
+from fog_lab.papers.stragglers.fedbuff import first_seed_plots, time_rows
 from fog_lab.papers.stragglers.fedbuff_runs import SIMULATION_NOTES, TimeToAccuracy
-from fog_sim.links import LAN, NodeModel
+from fog_sim.links import NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
 """The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
@@ -94,11 +94,9 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
             "evaluation": {"every": evaluate_every},
             "seed": seed,
         }
-        # FixedFleet simulates the job with the tasks placed as given. Each node has a LAN link, and no separate one
-        # for messages within its site.
         return TimeToAccuracy.measure(
             target,
-            FixedFleet(spec, self.tasks(), links=lambda task: (LAN, None), node_model=self.node_model, seed=seed),
+            FixedFleet(spec, self.tasks(), links=on_lan, node_model=self.node_model, seed=seed),
         )
 
 
@@ -114,23 +112,10 @@ def run(
         for name, job_sections in JOBS.items()
     }
     results = settings.run_per_seed(cases, seeds, "to the target")
-    lines = {partition: [PlotLine(name, results[partition, name][0].curve) for name in JOBS] for partition in targets}
     return ExperimentOutcome(
-        rows=[
-            time_row(f"{partition} to {targets[partition]:g}", name, seed_results)
-            for (partition, name), seed_results in results.items()
-        ],
-        plots=[
-            Plot(
-                name=partition,
-                title=f"{partition}, first seed",
-                x="simulated seconds",
-                y="accuracy",
-                lines=lines[partition],
-            )
-            for partition in targets
-        ],
-        setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
+        rows=time_rows(results, targets),
+        plots=first_seed_plots(results, targets),
+        setting=setting_of(fleet, seeds),
         assumptions=[
             (
                 "With a quorum of 0.8, the root closes a round 0.05 s after the fast sites have answered, "

@@ -11,7 +11,6 @@ from statistics import fmean
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import asdict
 
 from fog_lab.papers.base import (
     ExperimentOutcome,
@@ -19,6 +18,7 @@ from fog_lab.papers.base import (
     format_mean_interval,
     format_verdict,
     mean_row_with_interval,
+    setting_of,
 )
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_lab.papers.stragglers.fedbuff_runs import TimeToAccuracy
@@ -54,8 +54,7 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
         link = PRESETS[links].link or WIRED
-        # Trainers, whose slot numbers their part of the data, get the link under test. The server has the slot -1.
-        # None means that a node has no second link, to its neighbours.
+        # The trainers get the link under test.
         fixed_fleet = FixedFleet(
             spec, star_tasks(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed
         )
@@ -100,7 +99,7 @@ def run(
             mean_row_with_interval(f"{partition} to {targets[partition]:g}, {links}", f"{steps} steps", seed_times, "s")
             for (steps, links, partition), seed_times in times.items()
         ],
-        setting=asdict(fleet) | {"steps": list(grid), "seeds": list(seeds)},
+        setting=setting_of(fleet, seeds, steps=list(grid)),
         assumptions=["All jobs have the same learning rate, and are evaluated after every round."],
         simulated=[
             "Training is real. Time is modelled, for nodes like a Raspberry Pi and the simulator's link presets."

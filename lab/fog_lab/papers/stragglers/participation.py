@@ -13,16 +13,12 @@ from statistics import fmean
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
 
 from fog_common.wire.control.slots import Slots
-from fog_lab.papers.backend import load_dataset_cached
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, mean_std
-from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, star_tasks
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, setting_of, summary_row
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, on_lan, star_tasks_with_rows
 from fog_learning.job.participation import SAMPLING_RULES
-from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.validation.job_reader import job_from
-from fog_sim.links import LAN, NodeModel
+from fog_sim.links import NodeModel
 
 PARTITIONS: Final = ("iid", "dirichlet")
 FINAL_ROUNDS: Final = 10
@@ -58,19 +54,13 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "participation": {"count": self.count, "by": rule},
             "seed": seed,
         }
-        data = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
-        # Tell the server how many examples (rows) each node has, because a sampling rule may depend on that.
-        tasks = [
-            task if task.slot < 0 else replace(task, rows=len(data.train(task.slot)))
-            for task in star_tasks(spec, self.nodes)
-        ]
+        tasks = star_tasks_with_rows(spec, self.nodes)
         speed_ranks = Random(seed).sample(range(self.nodes), self.nodes)
         speeds = [self.flops / self.slower ** (rank / (self.nodes - 1)) for rank in speed_ranks]
-        # The nodes of this simulation never fail. Each has a LAN link to the broker, and no link to its neighbours.
         fixed_fleet = FixedFleet(
             spec,
             tasks,
-            links=lambda task: (LAN, None),
+            links=on_lan,
             node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=speeds[task.slot]),
         )
         history = fixed_fleet.run().history
@@ -99,7 +89,7 @@ def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Expe
     fleet = fleet or SampledFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
-        setting=asdict(fleet) | {"seeds": list(seeds)},
+        setting=setting_of(fleet, seeds),
         assumptions=["Digits, an MLP with 32 units, 5 steps a round. A node's speed does not depend on its rows."],
         simulated=["Training and messages are real; the nodes' speeds and their local network are modelled."],
     )
@@ -109,7 +99,7 @@ def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Expe
         for rule in SAMPLING_RULES
     }
     for (partition, rule), runs in settings.run_per_seed(cases, seeds).items():
-        for column in runs[0]:
-            mean, std = mean_std([metrics[column] for metrics in runs])
-            outcome.rows.append(TableRow(row=f"{partition}, {rule}", column=column, ours=mean, std=std))
+        outcome.rows += [
+            summary_row(f"{partition}, {rule}", column, [metrics[column] for metrics in runs]) for column in runs[0]
+        ]
     return outcome

@@ -15,7 +15,7 @@ from statistics import fmean
 from typing import Any, Final
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from fog_lab.papers.base import (
     ExperimentOutcome,
@@ -25,8 +25,11 @@ from fog_lab.papers.base import (
     ResultTable,
     TableRow,
     format_verdict,
+    mean_interval,
     paired_difference,
+    setting_of,
     verdict_above,
+    verdict_accuracy_above,
 )
 from fog_lab.papers.wireless.runs import CellRun
 from fog_sim.links import AirModel, CellModel, dbm_to_watts
@@ -150,7 +153,7 @@ def _metric_by_seed(runs: Runs, case: AirCase, name: str) -> list[float]:
 
 def _format_interval(values: Sequence[float]) -> str:
     """Mean ± half of its 95 % interval."""
-    mean, low, _ = paired_difference(values, [0.0] * len(values))
+    mean, low, _ = mean_interval(values)
     if abs(mean) >= 100:
         digits = 0
     elif abs(mean) >= 1:
@@ -199,15 +202,9 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
     ]
     for case in by_snr:
         claim = f"at {case.snr_db:g} dB the air loses less than {100 * ACCURACY_TOLERANCE:g} point of accuracy"
-        # The claim holds if the accuracy minus the digital one, scaled by 100 to points, is above the last argument.
         findings.append(
-            verdict_above(
-                claim,
-                _metric_by_seed(runs, case, "accuracy"),
-                digital_accuracies,
-                " points",
-                100.0,
-                -100 * ACCURACY_TOLERANCE,
+            verdict_accuracy_above(
+                claim, _metric_by_seed(runs, case, "accuracy"), digital_accuracies, -100 * ACCURACY_TOLERANCE
             )
         )
     for nodes in study.sizes:
@@ -255,16 +252,9 @@ def run(settings: ExperimentSettings, study: AirStudy | None = None) -> Experime
     ]
     costs = ("bytes up", "analog uses", "channel uses", "uplink ms", "radiated mJ", "round ms")
     return ExperimentOutcome(
-        setting=asdict(study) | {"seeds": list(seeds)},
+        setting=setting_of(study, seeds),
         rows=[
-            TableRow(
-                row=str(case),
-                column="error of the sum",
-                paper=formula,
-                ours=error,
-                unit="dB",
-                note="paper: the formula",
-            )
+            TableRow(str(case), "error of the sum", error, "dB", paper=formula, note="paper: the formula")
             for case, (_, error), (_, formula) in zip(by_snr, errors[0].points, errors[1].points, strict=True)
         ],
         tables=[

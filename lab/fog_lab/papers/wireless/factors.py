@@ -18,15 +18,7 @@ from typing import Any, Final, Literal
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from fog_lab.papers.base import (
-    ExperimentOutcome,
-    ExperimentSettings,
-    ResultTable,
-    TableRow,
-    format_verdict,
-    mean_std,
-    paired_difference,
-)
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, paired_difference, summary_row
 from fog_lab.papers.report import format_number
 from fog_lab.papers.wireless.runs import CellRun
 from fog_sim.links import CellModel, NodeModel, SchedulerModel
@@ -189,11 +181,10 @@ def _format_change(name: str, varied: Sequence[RunMetrics], base: Sequence[RunMe
 def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Sequence[RunMetrics]]) -> None:
     base = runs[BASE]
     for factor, seed_runs in runs.items():
-        for name in seed_runs[0]:
-            mean, std = mean_std([each[name] for each in seed_runs])
-            outcome.rows.append(
-                TableRow(row=f"{title}: {factor}", column=name, ours=mean, std=std, unit=UNITS.get(name, ""))
-            )
+        outcome.rows += [
+            summary_row(f"{title}: {factor}", name, [each[name] for each in seed_runs], UNITS.get(name, ""))
+            for name in seed_runs[0]
+        ]
     names = [name for metric_names in COLUMNS.values() for name in metric_names]
     effects = {
         (factor, column): classify_effect(column, runs[factor], base)
@@ -226,7 +217,7 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
             f"of {len(cells)}: {cells.count('moves')} move, {cells.count('flat')} are flat, "
             f"{cells.count('open')} are open"
         )
-        outcome.findings.append(format_verdict(f"{title}: {claim}", set(cells) == {expected}, evidence))
+        outcome.add_verdict(f"{title}: {claim}", set(cells) == {expected}, evidence)
 
 
 def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> ExperimentOutcome:

@@ -9,13 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_lab.papers.backend import load_dataset_cached
-from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, star_tasks
-from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.validation.job_reader import job_from
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, star_tasks_with_rows
 from fog_sim.cell import Cell
 from fog_sim.links import CellModel, NodeModel
 from fog_sim.radio.report import RadioReport, radio_report
@@ -36,17 +32,9 @@ class CellRun(Struct, frozen=True, kw_only=True):
         `seed` determines the job, the nodes' positions and the fading.
         """
         spec = {"name": "wireless", **self.job, "seed": seed}
-        partitioned_data = TorchBackend(
-            job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached
-        ).rows
-        # Record how many examples (rows) each trainer has. Its slot numbers its part of the data. The server's is -1.
-        tasks = [
-            task if task.slot < 0 else replace(task, rows=len(partitioned_data.train(task.slot)))
-            for task in star_tasks(spec, self.nodes)
-        ]
         return FixedFleet(
             spec,
-            tasks,
+            star_tasks_with_rows(spec, self.nodes),
             node_model=lambda task: CLOUD_NODE if task.slot < 0 else self.node,
             cell=Cell(self.cell, seed),
             seed=seed,

@@ -23,7 +23,8 @@ from fog_lab.papers.base import (
     PlotLine,
     ResultTable,
     TableRow,
-    paired_difference,
+    mean_curve,
+    mean_interval,
     verdict_above,
 )
 from fog_lab.papers.wireless.runs import CellRun
@@ -220,15 +221,14 @@ def _percent_lower(ours: Sequence[float], others: Sequence[float]) -> list[float
 def _report_gain(
     outcome: ExperimentOutcome, row: str, column: str, gains: Sequence[float], published: float | None, unit: str = "%"
 ) -> None:
-    zeros = [0.0] * len(gains)
-    mean, low, high = paired_difference(gains, zeros)
+    mean, low, high = mean_interval(gains)
     note = f"95 % interval {low:.1f} to {high:.1f}" if len(gains) > 1 else ""
     outcome.rows.append(
-        TableRow(
-            row=row, column=column, paper=published, ours=mean, unit=unit, note=note, extra_json={"values": list(gains)}
-        )
+        TableRow(row, column, mean, unit, paper=published, note=note, extra_json={"values": list(gains)})
     )
-    outcome.findings.append(verdict_above(f"{row}: {column.removesuffix(' by')}", gains, zeros, f" {unit}"))
+    outcome.findings.append(
+        verdict_above(f"{row}: {column.removesuffix(' by')}", gains, [0.0] * len(gains), f" {unit}")
+    )
 
 
 def _table(title: str, runs: StudyRuns, target: float) -> ResultTable:
@@ -266,10 +266,7 @@ def _plot(motion: str, runs: StudyRuns) -> Plot:
     lines = [
         PlotLine(
             rule,
-            [
-                (round_by_seed[0].round, fmean(each.loss or 0.0 for each in round_by_seed))
-                for round_by_seed in zip(*(report.rounds for report in reports), strict=True)
-            ],
+            mean_curve([(each.round, each.loss or 0.0) for each in report.rounds] for report in reports),
         )
         for (run_motion, rule), reports in runs.items()
         if run_motion == motion

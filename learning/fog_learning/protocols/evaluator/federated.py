@@ -1,6 +1,6 @@
 """The root's side of federated evaluation outside the training rounds (`evaluation.where: federated`).
 
-It sends a model to its peers, the participants with data, and each evaluates it on its held-out rows. The root does not
+The root sends a model to its peers, the tasks with data, and each evaluates it on its held-out rows. The root does not
 keep the model, so that its checkpoints stay small. A peer that leaves or does not answer is left out. Only for the
 job's final model does the root wait briefly for a peer that has left.
 

@@ -4,7 +4,7 @@ The *head* is the server or cluster aggregator that learns the sum, and its *mem
 into it. The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its
 update is ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
 
-It never sees a member's secrets, which stay in `ops.member`.
+The channel never sees a member's secrets, which stay in `ops.member`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The messages between nodes that each compute a part of one model for inference. Does no I/O.
 
-It sends each run of a batch along a chain of segments, which are nodes that compute later blocks of layers. A row may
+An entry sends each run of a batch along a chain of segments, which are nodes that compute later blocks of layers. A row may
 finish before the last block at a side head, a small classifier for early exit. An entry may have several alternative
 chains, each identified by a key.
 
