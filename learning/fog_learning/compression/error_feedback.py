@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Metrics, Ref, RunOp, Tag
+from fog_common.runtime.machine import Metrics, OpParams, Ref, RunOp, Tag
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.messages import Receipt, RoundReceipt, UpdateId
@@ -126,7 +126,7 @@ class Residual(Struct):
         refs = {"weights": weights, **base.op_inputs}
         if self.values is not None:
             refs["rest"] = self.values
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "scheme": str(scheme),
             "seed": seed,
             "feedback": int(self.feedback),

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Handle, Metrics, Ref, RunOp, Tag
+from fog_common.runtime.machine import Command, Handle, Metrics, OpParams, Ref, RunOp, Tag
 from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery
 from fog_learning.job.compression_scheme import Scheme
@@ -71,7 +71,7 @@ class ReferenceModel(Struct):
 
     def advance(self, weights: Ref, tag: Tag, seed: int) -> RunOp:
         """Return the op that compresses the change towards the true `weights`. Pass its outputs to `on_advanced`."""
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "scheme": str(self.scheme),
             "seed": seed,
             "remember": int(self.keeps_last_change),

@@ -7,8 +7,9 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.backend import OpResult
+from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import Arguments, Op, resolve_function
 from fog_learning.job.sections import JobFile
 
@@ -53,6 +54,19 @@ class JobBackend(Protocol):
     def allow_models(self) -> Sequence[str]:
         """The Python modules and model-building functions that a job may import on this node."""
         ...
+
+
+class ArrayBackendDefaults(BackendDefaults):
+    """The defaults of a backend whose values are `Arrays`, and which has no benchmark of its own."""
+
+    def speed(self) -> NodeSpeed:
+        return NodeSpeed()
+
+    def encode(self, value: Arrays) -> bytes | bytearray | memoryview:
+        return value.encode()
+
+    def decode(self, content: Any) -> Arrays:
+        return Arrays.decode(content)
 
 
 def run_numpy_op(backend: ArrayBackend, op: Op, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:

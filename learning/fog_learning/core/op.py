@@ -90,11 +90,6 @@ def robust_rule_flops(parameters: int, updates: float, rule: str) -> float:
     return parameters * updates * (SORT_FLOPS + (2.0 * updates if "krum" in rule else 0.0))
 
 
-def row_fraction(params: Arguments) -> float:
-    """Return the fraction of a step's examples that an op takes, which is the param `share` or else 1."""
-    return float(params.get("share", 1))
-
-
 def no_step(params: Arguments) -> float:
     return 0.0
 

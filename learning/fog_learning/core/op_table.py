@@ -17,6 +17,7 @@ touching every weight once. `steps` gives the number of training steps in a run.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
 from fog_learning.core.op import (
@@ -43,6 +44,10 @@ def op_from_function(function: str, family: str, dry_run: str = "", **op_fields:
     )
 
 
+plain_op: Final = partial(op_from_function, engine="plain")
+"""Describes an op that needs only numpy."""
+
+
 def _shapley_flops(workload: Workload, params: Arguments) -> float:
     """Return the FLOPs of averaging a subset of the updates and testing the result, `evaluations` times."""
     test_flops = workload.forward * workload.test_examples
@@ -60,7 +65,7 @@ def _buffered_round_flops(workload: Workload, params: Arguments) -> float:
 
 _SHARED_OPS: Final = (
     # Local training and evaluation. A training step costs three forward passes. `track` is for gradient tracking.
-    op_from_function("core.init_op:init", "train", engine="plain", strategy=True),
+    plain_op("core.init_op:init", "train", strategy=True),
     op_from_function(
         "training.ops:train",
         "train",
@@ -84,31 +89,24 @@ _SHARED_OPS: Final = (
         flops=lambda workload, params: adaptation_flops(workload, params) + workload.batch,
     ),
     # Aggregation. `vet` checks an update, and `value_updates` estimates the Shapley value of each.
-    op_from_function("strategies.fedavg:accumulate", "average", engine="plain"),
-    op_from_function(
+    plain_op("strategies.fedavg:accumulate", "average"),
+    plain_op(
         "strategies.fedavg:accumulate_all",
         "average",
-        engine="plain",
         flops=lambda workload, params: weight_pass_flops(workload, params) * float(params["updates"]),
     ),
-    op_from_function("strategies.fedavg:mean", "average", engine="plain"),
-    op_from_function("strategies.update_checks:vet", "average", engine="plain"),
-    op_from_function(
+    plain_op("strategies.fedavg:mean", "average"),
+    plain_op("strategies.update_checks:vet", "average"),
+    plain_op(
         "strategies.robust:combine",
         "average",
-        engine="plain",
         flops=lambda workload, params: robust_rule_flops(
             workload.parameters, float(params["updates"]), str(params["rule"])
         ),
     ),
-    op_from_function(
-        "strategies.shapley:value_updates",
-        "evaluate",
-        engine="plain",
-        flops=_shapley_flops,
-    ),
-    op_from_function("strategies.server_optimizers:server_opt", "average", engine="plain"),
-    op_from_function("strategies.custom:aggregate", "average", engine="plain", strategy=True),
+    plain_op("strategies.shapley:value_updates", "evaluate", flops=_shapley_flops),
+    plain_op("strategies.server_optimizers:server_opt", "average"),
+    plain_op("strategies.custom:aggregate", "average", strategy=True),
     # The choice of the nodes that may send over a radio link (GRANT_OP).
     Op(
         name="grant",
@@ -118,46 +116,37 @@ _SHARED_OPS: Final = (
         flops=lambda workload, params: 0.0,
     ),
     # Asynchronous rounds, in which the server buffers updates.
-    op_from_function("protocols.buffered.ops:difference", "train", engine="plain"),
-    op_from_function(
-        "protocols.buffered.ops:advance",
-        "average",
-        engine="plain",
-        flops=_buffered_round_flops,
-    ),
+    plain_op("protocols.buffered.ops:difference", "train"),
+    plain_op("protocols.buffered.ops:advance", "average", flops=_buffered_round_flops),
     # Compression. Models and updates are coded as changes to a reference model that all nodes hold. `follow_changes`
     # applies such changes, and `bind_changes` packs several into one value.
-    op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),
-    op_from_function("compression.ops:code_change", "average", engine="plain", flops=codec_flops),
-    op_from_function("compression.ops:follow_changes", "average", engine="plain"),
-    op_from_function("compression.ops:bind_changes", "average", engine="plain"),
-    op_from_function("compression.ops:code_update", "average", engine="plain", flops=codec_flops),
-    op_from_function("compression.ops:accumulate_coded", "average", engine="plain"),
-    op_from_function("compression.ops:apply_sum", "average", engine="plain"),
-    op_from_function("compression.ops:expand_update", "average", engine="plain"),
+    plain_op("compression.ops:first_reference", "train", strategy=True),
+    plain_op("compression.ops:code_change", "average", flops=codec_flops),
+    plain_op("compression.ops:follow_changes", "average"),
+    plain_op("compression.ops:bind_changes", "average"),
+    plain_op("compression.ops:code_update", "average", flops=codec_flops),
+    plain_op("compression.ops:accumulate_coded", "average"),
+    plain_op("compression.ops:apply_sum", "average"),
+    plain_op("compression.ops:expand_update", "average"),
     # Average consensus among the nodes of a cluster. `pair` makes a node's initial value, `mix` does one iteration,
     # `settle` returns the estimate, and `join` assembles a model from slices. `spread` measures the remaining
     # disagreement from small projections (`sketch`). The `public_` ops exchange compressed values.
-    op_from_function("protocols.consensus.ops.consensus:pair", "consensus", engine="plain"),
-    op_from_function("protocols.consensus.ops.consensus:mix", "consensus", engine="plain"),
-    op_from_function(
-        "protocols.consensus.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops
-    ),
-    op_from_function(
-        "protocols.consensus.ops.public_copies:public_mix", "consensus", engine="plain", flops=codec_flops
-    ),
-    op_from_function("protocols.consensus.ops.consensus:settle", "consensus", engine="plain"),
-    op_from_function("protocols.consensus.ops.consensus:join", "consensus", engine="plain"),
-    op_from_function("protocols.consensus.ops.consensus:sketch", "consensus", engine="plain"),
-    op_from_function("protocols.consensus.ops.consensus:spread", "consensus", engine="plain"),
-    # Sharing training examples (rows) with other nodes, and offloading them. `train_interval` trains on those that
+    plain_op("protocols.consensus.ops.consensus:pair", "consensus"),
+    plain_op("protocols.consensus.ops.consensus:mix", "consensus"),
+    plain_op("protocols.consensus.ops.public_copies:public_pair", "consensus", flops=codec_flops),
+    plain_op("protocols.consensus.ops.public_copies:public_mix", "consensus", flops=codec_flops),
+    plain_op("protocols.consensus.ops.consensus:settle", "consensus"),
+    plain_op("protocols.consensus.ops.consensus:join", "consensus"),
+    plain_op("protocols.consensus.ops.consensus:sketch", "consensus"),
+    plain_op("protocols.consensus.ops.consensus:spread", "consensus"),
+    # Sharing training rows with other nodes, and offloading them. `train_interval` trains on those that
     # a node processes in one period of time.
     op_from_function("protocols.offload.sharing.ops:sample_rows", "other"),
     op_from_function("protocols.offload.sharing.ops:check_samples", "other"),
     op_from_function("protocols.offload.sharing.ops:share_rows", "other", rows=True),
     op_from_function("protocols.offload.movement.row_ops:receive_rows", "other", rows=True),
     op_from_function("protocols.offload.movement.row_ops:check_rows", "other"),
-    op_from_function("protocols.offload.movement.planner_ops:plan_rows", "other", engine="plain", rows=True),
+    plain_op("protocols.offload.movement.planner_ops:plan_rows", "other", rows=True),
     op_from_function(
         "protocols.offload.movement.row_ops:train_interval",
         "train",

@@ -122,11 +122,7 @@ class RoundLog(Struct):
 
     def is_evaluated(self, round_number: int) -> bool:
         """Whether the job evaluates the weights of that round, at any place."""
-        return (
-            round_number >= 1
-            and self.evaluation.where != "none"
-            and (round_number % self.evaluation.every == 0 or round_number >= self.rounds)
-        )
+        return round_number >= 1 and self.evaluation.is_due(round_number, self.rounds)
 
     def is_evaluated_centrally(self, round_number: int) -> bool:
         """Whether the root evaluates the weights of that round."""
@@ -208,9 +204,7 @@ class RoundLog(Struct):
     def reopen(self, round_number: int, now: float) -> list[Command]:
         """Wait for a new evaluation of this round, the newest closed one, and stop waiting for all others."""
         close_commands: list[Command] = [
-            CloseRound(record)
-            for other_round, record in sorted((self.rated | self.unrated).items())
-            if other_round != round_number
+            CloseRound(record) for record in self.unlisted_rounds if record.round != round_number
         ]
         self.unrated = {round_number: self.record(round_number) or RoundRecord(round_number, now)}
         self.rated = {}

@@ -57,7 +57,6 @@ def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
         )
 
 
-# A Feature is an option of a job, with the `rules` that the job must obey if `when` says that it uses the option.
 ROBUST_RULE: Final = Feature(
     "aggregation",
     "Robust rules",

@@ -40,7 +40,6 @@ def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
     }
 
 
-# A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey.
 FEATURE: Final = Feature(
     "rounds",
     "Asynchronous rounds",

@@ -30,8 +30,7 @@ MAX_KEPT_MODELS: Final = 10
 DATASET_ONLY_KEYS: Final = ("loss", "privacy")
 """The keys of the job file that only methods with a data set read."""
 
-# A Feature is something that a job can ask for, given by its key in the job file and its title in the reference. These
-# have no validation rules of their own. They exist so that a method can refuse them by name.
+# These features have no rules of their own. They exist so that a method can refuse them by name.
 CUSTOM_MODULE: Final = Feature(
     "model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module"
 )
@@ -230,7 +229,7 @@ def check_unread_sections(job: JobFile) -> None:
         raise ConfigError(f"models: method {method.name} needs the same model on all nodes; remove the section")
     if method.serves and job.nodes.device == "cuda":
         raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
-    # A role is a part of a method, such as server or trainer. One that `rates` evaluates in place of the root.
+    # A role that `rates` evaluates in place of the root.
     if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
         raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
     # These keys make training rows arrive over time, or common to all nodes. `method.rows` lists the supported ones.

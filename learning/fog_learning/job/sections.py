@@ -509,6 +509,10 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the job's root evaluates the model itself."""
         return self.where == "central" and self.by == "root"
 
+    def is_due(self, round_number: int, rounds: int) -> bool:
+        """Return whether the model of this round, one of `rounds`, is evaluated."""
+        return self.where != "none" and (round_number % self.every == 0 or round_number >= rounds)
+
 
 class Layer(Struct, frozen=True, forbid_unknown_fields=True):
     """One layer of inner nodes, each of which heads a cluster of the next lower layer; clusters hold nodes of one site
@@ -849,6 +853,10 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def training_slots(self) -> int:
         """The stated slots without those that are held out."""
         return max(0, self.stated_data_node_count - self.held_out)
+
+    def sample_size(self, slots: int) -> int | None:
+        """Return how many of `slots` are drawn for a round, or None if the job does not sample."""
+        return None if self.participation is None else self.participation.sample_size(slots)
 
     @property
     def evaluates_privately(self) -> bool:

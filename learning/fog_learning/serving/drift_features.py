@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_learning.core.arrays import Array
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.inference.checks import is_classifier
 from fog_learning.serving.inference.scores import class_probabilities
 
-Array = np.ndarray[Any, Any]
 FeatureKind = Literal["reading", "derived", "output", "probability", "brightness", "contrast"]
 """A `reading` comes straight from a sensor, so it can be stuck. `brightness` and `contrast` describe a picture."""
 

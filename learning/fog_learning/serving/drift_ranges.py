@@ -10,13 +10,12 @@ over, so a ramp never becomes normal, and only if it raised no alarm or has come
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
+from fog_learning.core.arrays import Array
 from fog_learning.serving.drift_windows import WindowSummary
-
-Array = np.ndarray[Any, Any]
 
 SHORT_SPAN: Final = 3
 """The short span is smoothed by its median, so a single odd window changes nothing."""

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec import Struct, field
@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from fog_common.wire.serving.monitoring import MAX_DRIFT_SCORE, DriftCause, DriftState
 from fog_common.wire.text import printable
+from fog_learning.core.arrays import Array
 from fog_learning.serving.drift_features import features_of
 from fog_learning.serving.drift_ranges import LEARNING_S, WEEK_S, NormalRanges
 from fog_learning.serving.drift_windows import Statistic, Stillness, WindowSummary
 
 __all__ = ["DriftDetector", "DriftRecord", "features_of"]
 
-Array = np.ndarray[Any, Any]
 
 MIN_WINDOW_SHARE: Final = 0.1
 """On a slow line, a window ends after `window_rows` seconds, once it has this share of its rows."""

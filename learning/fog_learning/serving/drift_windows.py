@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.serving.monitoring import DriftCause
+from fog_learning.core.arrays import Array
 from fog_learning.serving.drift_features import kind_of
-
-Array = np.ndarray[Any, Any]
 
 CATEGORY_SHARES: Final = 16
 """A feature with more categories has them folded into this many."""

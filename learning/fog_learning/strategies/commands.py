@@ -267,7 +267,7 @@ def merge_updates_op(
     """
     if aggregation.sums_updates_on_arrival:
         return RunOp("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
-    params: dict[str, float | int | str] = {
+    params: OpParams = {
         "rule": aggregation.rule,
         "byzantine": aggregation.byzantine or 0,
         "clip": aggregation.clip or 0.0,

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, Inputs
 from fog_common.wire.types import MAX_ITEMS
+from fog_learning.core.arrays import Array
 from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX, LAG_ERROR_PREFIX, forecast_lags
 from fog_learning.data.box_targets import count_by_class
 from fog_learning.data.lazy import LazyRows
 from fog_learning.job.sections import JobFile
 
-Array = np.ndarray[Any, Any]
 _BATCH_VALUES: Final = 1 << 18
 """The number of values that are read at a time."""
 _OTHER_VALUES: Final = 40

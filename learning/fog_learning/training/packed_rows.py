@@ -19,7 +19,7 @@ from fog_learning.training.backends.row_sources import BatchSource, Examples, Re
 from fog_learning.training.backends.tensors import TensorBackend
 
 
-def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
+def pack_rows(backend: TensorBackend, slot: int, index: Tensor | slice) -> Weights:
     """Pack the slot's training rows at `index` (int64). Raises Refused unless the job sets `privacy.share_samples`."""
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not set `privacy: {share_samples: true}`")

@@ -15,6 +15,7 @@ from msgspec import UNSET, Struct, field
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
+from fog_learning.features.participation import nodes_per_round
 from fog_learning.job.flower import (
     CLOSEST_RULE,
     explicit_aggregation_keys,
@@ -108,7 +109,7 @@ def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAp
     if strategy is not None and strategy.name.endswith("Bulyan") and not explicit_aggregation_keys(job):
         # Bulyan needs 4f + 3 updates to tolerate f malicious ones.
         min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
-        count = nodes if job.participation is None else job.participation.sample_size(nodes)
+        count = nodes_per_round(job, nodes)
         if count < min_nodes:
             raise ConfigError(
                 f"the ServerApp's Bulyan needs {min_nodes} nodes in a round, and the job has {count}; "

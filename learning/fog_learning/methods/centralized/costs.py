@@ -23,7 +23,6 @@ from fog_learning.core.costs.demands import (
     worker_memory_bytes,
 )
 from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, target_bytes
-from fog_learning.core.method import round_log_of
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized.messages import Plan
 from fog_learning.models import ModelSpec
@@ -63,7 +62,7 @@ def traffic(
     formula_bytes = steps * step_traffic.total
     # In a federated evaluation the sources evaluate the model, which is broadcast to them each time.
     if job.evaluation.where == "federated":
-        evaluations = sum(1 for record in records if round_log_of(job).is_evaluated(record.round))
+        evaluations = sum(job.evaluation.is_due(record.round, job.train.rounds) for record in records)
         formula_bytes += spec.parameters * value_bytes(job) * evaluations
     paper_bytes = float(value_bytes(job) * paper_values_per_step(spec, [record.examples for record in records]))
     return TrafficEstimate(steps, formula_bytes, paper_bytes)

@@ -57,7 +57,6 @@ def check(job: JobFile, plan: Struct) -> None:
         )
 
 
-# The second argument is the group under which telemetry counts the op. `dry_run` tries it before the job starts.
 SAMPLES_OP = op_from_function("methods.centralized.ops:samples", "other", dry_run="try_samples")
 TRAIN_OP = op_from_function(
     "methods.centralized.ops:train_union",
@@ -73,22 +72,18 @@ METHOD = Method(
     source="Qian and Barzegaran 2021 (the paper of decomposed training), section 5: CC",
     plan=Plan,
     roles=(
-        # One source runs on the node of each slot.
         Role("source", SampleSource, bound="slot", talks_to=("center",)),
-        # The center runs on any node (`free`) that is allowed to see other nodes' samples (`insight`). Its checkpoints
-        # are replicated (`stateful`), and it broadcasts to the sources (`casts_to`).
         Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
     ),
     messages=(SamplesRequest, Samples, SamplesUnavailable, EvaluationRequest, EvaluationResult),
     ops=(SAMPLES_OP, *ops_named("init"), TRAIN_OP, *ops_named("evaluate", "evaluate_local")),
-    root="center",  # the role that closes rounds
+    root="center",
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),  # the metrics that the job's status shows
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
     demands=requirements,
     traffic=traffic,
-    # The features that this method cannot be combined with, and the reasons. A Learner is a user's own training code.
     refuses={
         "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
         **dict.fromkeys(
@@ -98,4 +93,4 @@ METHOD = Method(
         **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
         "compression": "sends samples, which are no change of a common model that a codec could encode",
     },
-).with_inferred_support()  # derives from the fields above which optional features the method supports
+).with_inferred_support()

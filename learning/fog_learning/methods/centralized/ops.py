@@ -15,10 +15,11 @@ from fog_common.errors import OpError, Refused
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.training.backends.row_sources import ReceivedRows, to_wire_targets
+from fog_learning.training.backends.row_sources import ReceivedRows
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import learning_rates, make_gradient_fn
 from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, prepare_optimizer_state
+from fog_learning.training.packed_rows import pack_rows, unpack_rows
 
 
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -29,12 +30,8 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: A
     """
     if backend.job.privacy.share_samples is not True:
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
-    rows = backend.rows.train(backend.slot_of(task, params))
-    y = to_wire_targets(rows.y, backend.models.spec.classes)
-    tensors = Weights({"x": rows.unscaled_inputs(slice(None)), "y": y, "shift": rows.shift, "divide": rows.divide})
-    if rows.target_scale is not None:
-        tensors["target_shift"], tensors["target_divide"] = rows.target_scale
-    return {"samples": tensors}, {"examples": float(len(rows))}
+    packed = pack_rows(backend, backend.slot_of(task, params), slice(None))
+    return {"samples": packed}, {"examples": float(len(packed["y"]))}
 
 
 def try_samples(backend: TensorBackend, slot: int) -> None:
@@ -43,8 +40,7 @@ def try_samples(backend: TensorBackend, slot: int) -> None:
     tensors = outputs["samples"]
     two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
     decoded = backend.decode(backend.encode(two_rows))
-    received_rows = ReceivedRows({slot: decoded}, backend.device, backend.dtype, backend.models.spec.classes)
-    received_rows.train(slot).take(slice(None))  # reads both rows as training would
+    unpack_rows(backend, decoded).take(slice(None))  # reads both rows as training would
 
 
 def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:

@@ -49,8 +49,8 @@ from fog_learning.core.costs.demands import (
 )
 from fog_learning.core.costs.traffic import TrafficEstimate as Traffic
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
-from fog_learning.core.op import Arguments, Op, Workload, robust_rule_flops, steps_from_params
-from fog_learning.core.op_table import OPS, ops_named
+from fog_learning.core.op import Arguments, Workload, robust_rule_flops, steps_from_params
+from fog_learning.core.op_table import OPS, op_from_function, ops_named, plain_op
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import Count, JobFile, NonNegative, Positive
@@ -137,7 +137,7 @@ def requirements(
     step_flops = TRAINING_STEP_COST * spec.flops * batch + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
     predicted_examples = plan.public_rows_per_round(job) or steps * batch
     flops = step_flops * steps + spec.flops * (predicted_examples + evaluated_examples)
-    sample_size = None if job.participation is None else job.participation.sample_size(slots)
+    sample_size = job.sample_size(slots)
     updates = sample_size or slots
     trainer_phase = Phase(
         "trainer",
@@ -202,27 +202,14 @@ def traffic(
 
 _OPS: Final = (
     *(
-        Op(
-            name=name,
-            function=f"fog_learning.methods.distill.ops.consensus:{name}",
-            family="average",
-            engine="plain",  # numpy, without torch
-            flops=consensus_flops,
-        )
+        plain_op(f"methods.distill.ops.consensus:{name}", "average", flops=consensus_flops)
         for name in ("first_consensus", "add_outputs", "next_consensus")
     ),
-    Op(
-        name="digest",
-        function="fog_learning.methods.distill.ops.student:digest",
-        family="train",
-        flops=digest_flops,
-        steps=digest_steps,
-    ),
-    Op(
-        name="revisit",
-        function="fog_learning.methods.distill.ops.student:revisit",
-        trial="fog_learning.methods.distill.ops.student:try_revisit",  # the dry run before a job starts
-        family="train",
+    op_from_function("methods.distill.ops.student:digest", "train", flops=digest_flops, steps=digest_steps),
+    op_from_function(
+        "methods.distill.ops.student:revisit",
+        "train",
+        dry_run="try_revisit",
         flops=revisit_flops,
         steps=steps_from_params,
     ),
@@ -339,7 +326,7 @@ METHOD = Method(
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
     rows=("public",),  # it reads the examples in `data.public`
-    headline=(EVALUATION_METRICS, LOSS),  # the metrics that the job's status shows
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
     idle=ineffective_keys,
     demands=requirements,
@@ -348,7 +335,6 @@ METHOD = Method(
     own=lambda plan: "derived",  # each node derives its personalised model from the last consensus
     models_differ=True,
     rates_at_slots=True,  # even central evaluation runs on the nodes with data
-    # The features that this method cannot be combined with, and the reasons. A Learner is a user's own training code.
     refuses={
         "learner": (
             "needs a model's outputs on public examples and trains it towards other outputs, "

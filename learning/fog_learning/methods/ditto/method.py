@@ -109,5 +109,5 @@ SYNCHRONOUS = replace(
             "and a Learner does not show its gradients"
         )
     },
-).with_inferred_support()  # derives which optional features it supports from its ops and from `refuses`
+).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)

@@ -112,7 +112,7 @@ class CutCosts:
 
     def __init__(self, job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> None:
         self.job, self.plan, self.sums, self.slots = job, plan, BlockSums(spec), slots
-        self.sample_size = None if job.participation is None else job.participation.sample_size(slots)
+        self.sample_size = job.sample_size(slots)
         self.fronts, self.batch, self.value_bytes = self.sample_size or slots, job.train.batch_size, value_bytes(job)
         self.evaluations = evaluation_phases(job, spec, "trunk", test_examples)
         self.test_examples = test_examples

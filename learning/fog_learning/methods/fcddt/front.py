@@ -15,6 +15,7 @@ from fog_common.runtime.machine import (
     Metrics,
     OpCompleted,
     OpFailed,
+    OpParams,
     Ref,
     Restored,
     Send,
@@ -170,7 +171,7 @@ class Front(Machine):
     def _due_ops(self, now: float) -> list[Command]:
         assert self.front_weights is not None
         pieces, weights = self.pieces, {"local": self.front_weights}
-        params: dict[str, float | int | str] = {"slot": self.slot}
+        params: OpParams = {"slot": self.slot}
         ops: list[Command] = []
         while self.tail_inputs.is_ready:
             ops.append(

@@ -127,12 +127,12 @@ METHOD: Method = Method(
     ),
     messages=tuple(each for each in vars(messages).values() if isinstance(each, type) and Struct in each.__bases__),
     ops=OPS,
-    root="trunk",  # the role whose checkpoints make a round final
+    root="trunk",
     build=build,
     sections=("data", "train", "participation", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=ineffective_keys,  # finds keys of the job file that have no effect
+    idle=ineffective_keys,
     preflight=preflight,
     demands=requirements,
     traffic=traffic,

@@ -51,7 +51,6 @@ SYNCHRONOUS = Method(
     plan=StarSettings,
     roles=(
         star.SERVER,
-        # There is one trainer for each slot, which is one node's numbered part of the training data.
         Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)),
         sharing.ROLE,
         evaluator.role("server"),
@@ -59,32 +58,22 @@ SYNCHRONOUS = Method(
     # With `first_weights`, the server gets the initial weights from a trainer.
     messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
-    root="server",  # the role whose checkpoints make a round final
+    root="server",
     build=build,
-    sections=(
-        "data",
-        "train",
-        "participation",
-        "rounds",
-        "stragglers",
-        "aggregation",
-        "evaluation",
-        "compression",
-        "adaptation",
-    ),
+    sections=star.SECTIONS,
     rows=("shared",),  # it supports `data.shared`
-    headline=(EVALUATION_METRICS, LOSS),  # the metrics that users see first
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=star.idle,  # finds keys of the job file that have no effect
-    preflight=star.preflight,  # checks the model on each node before the job starts
-    shared=star.shared_layers,  # the layers that the job's result has
+    idle=star.idle,
+    preflight=star.preflight,
+    shared=star.shared_layers,
     own=star.personalised_model_kind,  # whether each node ends with a personalised model
     # Personalised models stay on their nodes, because `method.layers` promises that only the named layers leave them.
     own_to="nodes",
     demands=requirements,
     traffic=traffic,
     summed="train",  # the server needs only the mean of this op's outputs, so a simulated radio may add them up
-).with_inferred_support()  # derives from the fields above which further features it supports
+).with_inferred_support()
 SECURE = secure_variant(SYNCHRONOUS)
 UNMASKED = with_asynchronous_variant(SYNCHRONOUS)  # without secure aggregation, which masks the updates
 METHOD = replace(UNMASKED, variant=lambda job: SECURE if job.privacy.secure else UNMASKED.variant(job))

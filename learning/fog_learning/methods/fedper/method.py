@@ -66,7 +66,7 @@ SYNCHRONOUS = replace(
     plan=Plan,
     check=check,
     preflight=preflight,
-    shared=star.shared_layers,  # the blocks that the job's resulting model has
+    shared=star.shared_layers,
     own=star.personalised_model_kind,  # whether the result also has a personalised model for each node
     summed="train",  # the computation that makes the updates, of which the server needs only the mean
     refuses={
@@ -75,5 +75,5 @@ SYNCHRONOUS = replace(
             "by keeping its head in round.state"
         )
     },
-).with_inferred_support()  # derives from the fields above which optional features the method supports
+).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS)

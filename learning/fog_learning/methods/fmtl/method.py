@@ -43,8 +43,8 @@ from fog_learning.core.costs.demands import (
 )
 from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, PrimaryMetric, Role, round_log_of
-from fog_learning.core.op import Arguments, Op, Workload
-from fog_learning.core.op_table import OPS
+from fog_learning.core.op import Arguments, Workload
+from fog_learning.core.op_table import OPS, plain_op
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import Evaluation, JobFile
@@ -86,7 +86,7 @@ def requirements(
     steps = plan.local_steps
     layer_parameters = spec.facts()[-1].parameters
     layer_bytes = float(layer_parameters * value_bytes(job))
-    sample_size = None if job.participation is None else job.participation.sample_size(slots)
+    sample_size = job.sample_size(slots)
     trainer_phase = Phase(
         "trainer",
         TRAINING_STEP_COST * spec.flops * job.train.batch_size * steps,
@@ -131,7 +131,6 @@ def traffic(
 
 DUALITY_GAP: Final = PrimaryMetric("gap", "duality gap of a row", better="less")
 SOLVER_OPS_PREFIX: Final = "fog_learning.methods.fmtl.ops.solver:"
-RELATION_OPS_PREFIX: Final = "fog_learning.methods.fmtl.ops.relations:"
 
 
 def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
@@ -199,8 +198,6 @@ METHOD = Method(
     title="Federated multi-task learning (MOCHA)",
     source="Smith et al. 2017, Algorithm 1",
     plan=MultiTaskPlan,
-    # A "slot" role runs on every node with data, and a "free" role wherever the coordinator places it. A `light` role
-    # needs no torch, and neither does an op whose engine is "plain". An op's `trial` is its dry run.
     roles=(
         Role("server", MultiTaskServer, bound="free", light=True, stateful=True, talks_to=("trainer",)),
         Role("trainer", SubproblemSolver, bound="slot", talks_to=("server",)),
@@ -214,36 +211,22 @@ METHOD = Method(
             trial=f"{SOLVER_OPS_PREFIX}try_ascend",
         ),
         replace(OPS["evaluate_local"], name="rate_last_layer", function=f"{SOLVER_OPS_PREFIX}rate_last_layer"),
-        Op(name="first_relation", function=f"{RELATION_OPS_PREFIX}first_relation", family="train", engine="plain"),
-        Op(
-            name="own_calls",
-            function=f"{RELATION_OPS_PREFIX}own_calls",
-            family="average",
-            engine="plain",
-            flops=calls_op_flops,
-        ),
-        Op(name="vet_sum", function=f"{RELATION_OPS_PREFIX}vet_sum", family="average", engine="plain"),
-        Op(
-            name="take_sums",
-            function=f"{RELATION_OPS_PREFIX}take_sums",
-            family="average",
-            engine="plain",
-            flops=take_sums_flops,
-        ),
-        Op(name="called_model", function=f"{RELATION_OPS_PREFIX}called_model", family="other", engine="plain"),
+        plain_op("methods.fmtl.ops.relations:first_relation", "train"),
+        plain_op("methods.fmtl.ops.relations:own_calls", "average", flops=calls_op_flops),
+        plain_op("methods.fmtl.ops.relations:vet_sum", "average"),
+        plain_op("methods.fmtl.ops.relations:take_sums", "average", flops=take_sums_flops),
+        plain_op("methods.fmtl.ops.relations:called_model", "other"),
     ),
-    root="server",  # the role whose checkpoints make a round final
+    root="server",
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS, DUALITY_GAP),  # the primary metrics, which users follow
+    headline=(EVALUATION_METRICS, LOSS, DUALITY_GAP),
     check=check,
     demands=requirements,
     traffic=traffic,
     gives_model=False,  # the result is not one global model
     own=lambda plan: "held",  # each trainer ends with a personalised model
     pairs="nodes that are alike (correlations of Ω⁻¹)",  # the title of the heat map of node pairs
-    # Each unsupported feature has a reason, which completes a sentence that begins with "method fmtl".
-    # A Learner is training code that the user supplies.
     refuses={
         "learner": "keeps a dual variable for each example, and a Learner does not show its examples",
         "custom_module": (

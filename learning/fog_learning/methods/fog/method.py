@@ -531,10 +531,6 @@ def variant(job: JobFile) -> Method | None:
     return None if job.compression is None else COMPRESSED
 
 
-# In a Role, `bound` places the tasks: one with each slot, one on each inner node of the tree, or anywhere ("free").
-# `light` tasks run without torch. `stateful` ones have their checkpoints replicated to another node, `clustered` ones
-# know only their parent, siblings and children, and `heritable` ones can be handed to a neighbour when their node
-# leaves. `copies` is a task's memory in copies of the model, and `large_copies` replaces it for a large model.
 METHOD = Method(
     name="fog",
     title="Fog learning: hierarchical averaging, with consensus inside clusters",
@@ -620,7 +616,7 @@ METHOD = Method(
         "compression",
     ),
     rows=("arrive", "shared"),  # it supports the keys data.arrive and data.shared
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
     idle=ineffective_keys,
     preflight=preflight,

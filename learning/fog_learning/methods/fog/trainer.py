@@ -21,6 +21,7 @@ from fog_common.runtime.machine import (
     Nearby,
     OpCompleted,
     OpFailed,
+    OpParams,
     Ref,
     ReportMetric,
     Restored,
@@ -324,7 +325,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             refs |= self.learner_state.begin(call.root_round, call.round_number)
         # If nodes are sampled by importance, the gain is the factor by which this update is scaled.
         gain = UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "round": call.round_number,
             "slot": self.slot,
             **step_params(call.steps, self.plan.initial_local_steps),  # the call's optimiser steps, or else the job's

@@ -14,22 +14,9 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
-from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Segments
 from fog_learning.core.op_table import op_from_function
-from fog_learning.methods.vertical.costs import junction_extra_flops, requirements, traffic
-from fog_learning.methods.vertical.op_table import OPS
-from fog_learning.methods.vertical.settings import (
-    MESSAGES,
-    REFUSALS,
-    JointSettings,
-    build,
-    check,
-    cut_points,
-    ineffective_keys,
-    parameter_shapes,
-    preflight,
-    roles,
-)
+from fog_learning.methods.vertical.descriptor import vertical_method
+from fog_learning.methods.vertical.settings import JointSettings
 
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,31 +62,11 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return self.junction.init
 
 
-METHOD = Method(
-    name="fpl",
-    title="Flexible parallel learning: branches on the sources, joined by a junction layer",
-    source="Malandrino and Chiasserini 2021, Flexible Parallel Learning in Edge Scenarios, section II",
-    plan=Plan,
-    roles=roles(),
-    messages=MESSAGES,
-    ops=(
-        *OPS,
-        # "split" is the label under which telemetry counts these ops.
-        op_from_function("methods.fcddt.ops.training:split_mean", "split"),  # averages the branches
-        op_from_function("methods.vertical.ops.training:resize_junction", "split"),
-    ),
-    root="junction",  # the role whose checkpoints make a round final
-    build=build,
-    sections=("data", "train", "evaluation"),
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
-    check=check,
-    idle=ineffective_keys,  # finds keys of the job file that have no effect
-    preflight=preflight,  # checks the model on each node before the job starts
-    demands=requirements,
-    traffic=traffic,
-    # How the model is cut into parts that run on different nodes. The string is the key that says where.
-    segments=Segments("junction.before", cut_points, junction_extra_flops, parameter_shapes),
-    lockstep=True,  # all nodes advance together, and roll back together
-    branches=True,  # each source has its own copy of the first blocks
-    refuses=REFUSALS,  # the unsupported features, each with its reason
+METHOD = vertical_method(
+    "fpl",
+    "Flexible parallel learning: branches on the sources, joined by a junction layer",
+    "Malandrino and Chiasserini 2021, Flexible Parallel Learning in Edge Scenarios, section II",
+    Plan,
+    op_from_function("methods.fcddt.ops.training:split_mean", "split"),  # averages the branches
+    op_from_function("methods.vertical.ops.training:resize_junction", "split"),
 )

@@ -236,10 +236,6 @@ def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
     return training_copies(job, spec) + mixing_copies + clipping_copies + compression_copies
 
 
-# In a Role, `bound` places the tasks: one with each slot, or anywhere ("free"). `light` tasks run without torch.
-# `stateful` ones have their checkpoints replicated to another node, and `heritable` ones can be handed to a neighbour
-# when their node leaves. `copies` is a task's memory in copies of the model, `large_copies` replaces it for a large
-# model, and `casts_to` names the roles to which it broadcasts.
 METHOD = Method(
     name="gossip",
     title="Decentralised SGD: neighbours average their models, without a server",
@@ -285,12 +281,12 @@ METHOD = Method(
         *ops_named("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
         *ops_named("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     ),
-    root="observer",  # the task that ends the job
+    root="observer",
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=ineffective_keys,  # keys without effect, which get a warning
+    idle=ineffective_keys,
     variant=variant,
     refuses={
         **dict.fromkeys(

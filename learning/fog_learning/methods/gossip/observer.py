@@ -25,6 +25,7 @@ from fog_common.runtime.machine import (
     Metrics,
     OpCompleted,
     OpFailed,
+    OpParams,
     Peer,
     Ref,
     Restored,
@@ -341,7 +342,7 @@ class Observer(Machine):
                     if report.sketch is not None
                 }
                 # The op divides sketch i by the param m{i}. These sketches are of unscaled models, so that is 1.
-                params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}
+                params: OpParams = {f"m{i}": 1 for i in range(len(sketched_reports))}
                 # A sketch is exact if the model is so small that the sketch is the model itself.
                 params["exact"] = int(all(report.is_exact for report in sketched_reports))
                 # The op "spread" estimates the consensus error.
@@ -388,7 +389,7 @@ class Observer(Machine):
 
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
-        # A Learner is the user's training code. The observer can run it only if it evaluates on its own node.
+        # The observer can run a Learner only if it evaluates on its own node.
         # Otherwise it cannot build a model, and takes a peer's as the template against which the others are checked.
         has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
         template_from_peer = has_learner and not self.round_log.evaluation.at_root

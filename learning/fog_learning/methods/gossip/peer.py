@@ -26,6 +26,7 @@ from fog_common.runtime.machine import (
     Nearby,
     OpCompleted,
     OpFailed,
+    OpParams,
     Peer,
     Ref,
     ReportMetric,
@@ -588,7 +589,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             return []
         self.training_count += 1
         self.is_training = True
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "round": self.rounds_done + 1,
             "slot": self.slot,
             "steps": self.plan.local_steps,
@@ -725,7 +726,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _sketch_ops(self) -> list[Command]:
         assert self.consensus.value is not None
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "size": self.plan.consensus.sketch,
             "seed": f"{self.seed}/{self.rounds_done + 1}",
         }

@@ -170,10 +170,6 @@ METHOD = Method(
     title="Multi-agent reinforcement learning: independent learners, VDN, QMIX",
     source="Sunehag et al. 2018; Rashid et al. 2018; Chen et al. 2021, Distributed Learning in Wireless Networks",
     plan=TeamPlan,
-    # A "slot" role runs once for each slot, and a "free" role wherever the coordinator places it. `casts_to` lists
-    # whom a role broadcasts to, `insight` marks one that sees other nodes' data, and a `light` one needs no torch.
-    # A `stateful` role's checkpoints are copied to another node, and a `heritable` one may move when its node leaves.
-    # `trial` names an op that is run as a check before the job starts. It is unrelated to meta-learning's trials.
     roles=(
         Role(
             MIXER,
@@ -190,7 +186,7 @@ METHOD = Method(
     ),
     messages=MESSAGES,
     ops=OPS,
-    root=MIXER,  # the role whose checkpoints make a round final
+    root=MIXER,
     build=build,
     sections=("train",),
     shape=model_shape,
@@ -202,11 +198,11 @@ METHOD = Method(
         LOSS,
     ),
     check=check,
-    idle=ineffective_keys,  # setting one of these keys gives a warning
+    idle=ineffective_keys,
     demands=requirements,
     traffic=traffic,
     gives_model=False,  # the result is not one common model
     own=personalised_model_kind,  # whether the nodes end with models of their own
-    lockstep=True,  # all roles advance together, and roll back together
+    lockstep=True,
     variant=variant,
 )

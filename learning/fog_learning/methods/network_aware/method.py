@@ -105,8 +105,6 @@ METHOD = Method(
     title="Network-aware learning: examples move to where training costs least",
     source="Tu et al. 2020, Network-Aware Optimization of Distributed Learning for Fog Computing",
     plan=Plan,
-    # A "slot" role runs on every node with a slot, a numbered part of the data. A "free" role runs wherever the
-    # coordinator places it, and a `light` one needs no torch.
     roles=(
         replace(star.SERVER, machine=OffloadingServer),
         Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
@@ -115,15 +113,13 @@ METHOD = Method(
     ),
     messages=(*star.MESSAGES, *MESSAGES, *star.COMPRESSION_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),
-    root="server",  # the role whose checkpoints make a round final
+    root="server",
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("arrive",),  # supports the job key `data.arrive`
-    headline=(EVALUATION_METRICS, LOSS, COST_METRIC),  # the primary metrics, which users follow
+    headline=(EVALUATION_METRICS, LOSS, COST_METRIC),
     check=check,
-    idle=ineffective_keys,  # the keys that have no effect in a given job
-    # Each unsupported feature has a reason, which completes a sentence that begins with "method network_aware".
-    # A Learner is training code that the user supplies.
+    idle=ineffective_keys,
     refuses={
         "learner": "moves single examples between nodes, and a Learner does not show its examples",
         "asynchrony": (
@@ -131,4 +127,4 @@ METHOD = Method(
         ),
         "anomalies": "trains only on examples with labels",
     },
-).with_inferred_support()  # derives the supported features from the roles, the ops and `refuses`
+).with_inferred_support()

@@ -102,11 +102,10 @@ SYNCHRONOUS = replace(
     demands=requirements,
     own=lambda plan: "derived",  # the personalised models are derived from the shared one
     summed=TRAIN_OP.name,  # the server needs only the weighted mean of this op's outputs
-    # The features that the method cannot have, with the reasons. A Learner is training code that the user supplies.
     refuses={
         "learner": (
             "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"
         )
     },
-).with_inferred_support()  # works out from the fields above which other features the method supports
+).with_inferred_support()
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, *ops_named("adapt"))

@@ -95,8 +95,6 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         )
 
 
-# In a Role, `bound` places the tasks: one on each chosen node ("slot"), or wherever the coordinator puts them ("free").
-# `light` tasks run without torch, and those with `insight` see other nodes' activations, which needs permission.
 METHOD = Method(
     name="serve",
     title="Serve a trained model on the nodes, whole or split between them",
@@ -110,10 +108,10 @@ METHOD = Method(
     ),
     messages=(*MESSAGES, *SPLIT_MESSAGES),
     ops=INFERENCE_OPS,
-    root="entry",  # the role of the job's leading task
+    root="entry",
     build=build,
     check=check,
-    idle=ineffective_keys,  # setting one of these keys gives a warning
+    idle=ineffective_keys,
     rounds=no_rounds,
     gives_model=False,  # the job has no trained model as its result
     serves=True,

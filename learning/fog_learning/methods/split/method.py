@@ -11,21 +11,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
-from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Segments
-from fog_learning.methods.vertical.costs import junction_extra_flops, requirements, traffic
-from fog_learning.methods.vertical.op_table import OPS
-from fog_learning.methods.vertical.settings import (
-    MESSAGES,
-    REFUSALS,
-    JointSettings,
-    build,
-    check,
-    cut_points,
-    ineffective_keys,
-    parameter_shapes,
-    preflight,
-    roles,
-)
+from fog_learning.methods.vertical.descriptor import vertical_method
+from fog_learning.methods.vertical.settings import JointSettings
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -48,26 +35,9 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return replace(self, before=block)
 
 
-METHOD = Method(
-    name="split",
-    title="Split learning on the concatenated features of several sources",
-    source="Vepakomma et al. 2018, Split Learning for Health, section 2, vertically partitioned data",
-    plan=Plan,
-    roles=roles(),
-    messages=MESSAGES,
-    ops=OPS,
-    root="junction",  # the role whose checkpoints make a round final
-    build=build,
-    sections=("data", "train", "evaluation"),  # the sections of the job file that it reads
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics, which users follow
-    check=check,
-    idle=ineffective_keys,
-    preflight=preflight,  # checks the model on each node before the job starts
-    demands=requirements,  # the resources that it needs, by which the coordinator chooses nodes
-    traffic=traffic,
-    # How the model is cut into the parts that the roles compute. "before" is the key that names the cut.
-    segments=Segments("before", cut_points, junction_extra_flops, parameter_shapes),
-    lockstep=True,  # all nodes advance together, and roll back together
-    branches=True,  # each source has its own copy of the first blocks
-    refuses=REFUSALS,  # the unsupported features, each with its reason
+METHOD = vertical_method(
+    "split",
+    "Split learning on the concatenated features of several sources",
+    "Vepakomma et al. 2018, Split Learning for Health, section 2, vertically partitioned data",
+    Plan,
 )

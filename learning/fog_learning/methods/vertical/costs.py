@@ -143,7 +143,8 @@ def _requirements_for_cut(
     block_facts = spec.facts()
     sizes = joint_sizes(job, plan, spec, slots)
     batch_size = job.train.batch_size
-    branches = _joint_spec(job, plan, spec, slots).branches
+    joint = _joint_spec(job, plan, spec, slots)
+    branches = joint.branches
     segment_flops = [float(sum(block.flops for block in block_facts[start:end])) for start, end in pairwise(bounds)]
     branch_flops = max(float(branch.flops) for branch in branches)
     _, joining_flops = junction_extra_flops(job, plan, spec, slots)
@@ -204,7 +205,6 @@ def _requirements_for_cut(
     )
     # A task has its initial weights, their gradients, its state, and that again as a checkpoint.
     copies = 2 + 2 * state_copies(job)
-    shared = _joint_spec(job, plan, spec, slots).shared
     # The junction also has its layer and the sources' features, and receives all other parts to join them.
     junction_values = (
         copies * sizes.junction + ACTIVATION_COPIES * batch_size * sum(sizes.features) + 2 * sizes.parameters
@@ -213,7 +213,7 @@ def _requirements_for_cut(
         "source": max(
             segment_memory_bytes(job, branch, range(len(branch.block_names)), batch_size, copies) for branch in branches
         ),
-        "junction": segment_memory_bytes(job, shared, range(bounds[1] - first_shared_block), batch_size, copies)
+        "junction": segment_memory_bytes(job, joint.shared, range(bounds[1] - first_shared_block), batch_size, copies)
         + int(value_bytes(job) * junction_values)
         + root_extra_bytes(job, spec),
     }

@@ -88,6 +88,7 @@ from fog_learning.methods.vertical.messages import (
     MemberStepFailed,
     Parameters,
     RollbackRequest,
+    StepMessage,
 )
 from fog_learning.methods.vertical.step_schedule import StepSchedule
 from fog_learning.protocols.rounds.step_sums import StepSums
@@ -514,9 +515,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.absent_slots = tuple(sorted({*self.absent_slots, *silent_sources}))
         return self._begin_if_all_reported(now)
 
-    def _is_for_step(self, message: Forward | Backward | Parameters | MemberStepFailed, step_number: int) -> bool:
-        message_key = (message.junction_instance, message.generation, message.step_number)
-        return message_key == (self.junction_instance, self.generation, step_number)
+    def _is_for_step(self, message: StepMessage, step_number: int) -> bool:
+        return message.step_key == (self.junction_instance, self.generation, step_number)
 
     def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
         """Continue from a checkpoint.

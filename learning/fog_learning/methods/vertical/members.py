@@ -24,6 +24,7 @@ from fog_common.runtime.machine import (
     Machine,
     OpCompleted,
     OpFailed,
+    OpParams,
     Peer,
     Ref,
     Restored,
@@ -44,6 +45,7 @@ from fog_learning.methods.vertical.messages import (
     MemberStepFailed,
     Parameters,
     RollbackRequest,
+    StepMessage,
 )
 from fog_learning.methods.vertical.step_schedule import StepSchedule
 
@@ -125,9 +127,8 @@ class MemberTask(Machine):
     def _checkpoint(self) -> SaveCheckpoint:
         return SaveCheckpoint(self.schedule.label_after_step(self.completed_steps), self.anchors)
 
-    def _is_for_step(self, message: Forward | Backward | MeanBranch | BeginStep, step_number: int) -> bool:
-        message_key = (message.junction_instance, message.generation, message.step_number)
-        return message_key == (self.junction_instance, self.generation, step_number)
+    def _is_for_step(self, message: StepMessage, step_number: int) -> bool:
+        return message.step_key == (self.junction_instance, self.generation, step_number)
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
         """Find the junction in `roster`, the job's live tasks."""
@@ -213,6 +214,20 @@ class MemberTask(Machine):
             inputs["opt"] = self.opt
         return inputs
 
+    def _backward_op(self, backward: Backward, params: OpParams, now: float) -> RunOp:
+        """Return the op that passes a gradient back through the last forward pass, and updates the weights."""
+        assert self.graph is not None
+        refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
+        self.graph = None
+        self._set_waiting("", now)
+        return RunOp("segment_step", refs, ("step", *self._step_key()), params, {"weights": WEIGHTS, "opt": OPT})
+
+    def _record_step(self, refs: dict[str, Ref]) -> None:
+        self.weights = refs["weights"]
+        self.opt = refs["opt"]
+        self.completed_steps += 1
+        self.last_learned_step = self.completed_steps
+
 
 class SegmentTask(MemberTask):
     """Runs a range of the model's blocks after the junction, and trains their parameters."""
@@ -264,20 +279,9 @@ class SegmentTask(MemberTask):
             case Delivered(_, Backward() as backward) if (
                 self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
             ):
-                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
-                self.graph = None
                 self.loss = backward.loss
                 self.segment_bytes += backward.segment_bytes
-                self._set_waiting("", now)
-                return [
-                    RunOp(
-                        "segment_step",
-                        refs,
-                        ("step", *self._step_key()),
-                        self._op_params(),
-                        {"weights": WEIGHTS, "opt": OPT},
-                    )
-                ]
+                return [self._backward_op(backward, self._op_params(), now)]
             case OpCompleted(("step", *step_key), refs) if self._is_current_step(step_key):
                 return self._finish_step(refs, self.loss, now)
         return super().step(event, now)
@@ -287,16 +291,13 @@ class SegmentTask(MemberTask):
         expected_step = self.completed_steps + 1 if self.has_advanced else message.step_number
         return not self.is_in_step and self._is_for_step(message, expected_step)
 
-    def _op_params(self) -> dict[str, float | int | str]:
+    def _op_params(self) -> OpParams:
         return {"segment": self.member_index, "step": self.completed_steps + 1}
 
     def _finish_step(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
         step_key = self._step_key()
-        self.weights = refs["weights"]
-        self.opt = refs["opt"]
-        self.completed_steps += 1
+        self._record_step(refs)
         self.is_in_step = False
-        self.last_learned_step = self.completed_steps
         self._set_waiting("features" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
         backward = Backward(*step_key, refs["gradient0"], loss, self.segment_bytes)
         commands: list[Command] = [Send(self.previous_task or self.junction_task, backward, once=True)]
@@ -366,23 +367,9 @@ class ViewSource(MemberTask):
             case Delivered(_, Backward() as backward) if (
                 self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
             ):
-                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
-                self.graph = None
-                self._set_waiting("", now)
-                return [
-                    RunOp(
-                        "segment_step",
-                        refs,
-                        ("step", *self._step_key()),
-                        {"slot": self.member_index},
-                        {"weights": WEIGHTS, "opt": OPT},
-                    )
-                ]
+                return [self._backward_op(backward, {"slot": self.member_index}, now)]
             case OpCompleted(("step", *step_key), refs) if self._is_current_step(step_key):
-                self.weights = refs["weights"]
-                self.opt = refs["opt"]
-                self.completed_steps += 1
-                self.last_learned_step = self.completed_steps
+                self._record_step(refs)
                 self.awaits_mean = self.schedule.is_averaging_step(self.completed_steps)
                 if not self.awaits_mean:
                     return self._send_parameters(now)

@@ -44,13 +44,7 @@ class StepSchedule(Struct, frozen=True):
 
     def is_evaluation_step(self, step: int) -> bool:
         """Whether the junction evaluates the model after this step."""
-        round_number = step // self.round_steps
-        evaluation = self.evaluation
-        return (
-            self.ends_round(step)
-            and evaluation.where != "none"
-            and (round_number % evaluation.every == 0 or step == self.total_steps)
-        )
+        return self.ends_round(step) and self.evaluation.is_due(step // self.round_steps, self.rounds)
 
     def measures_contributions(self, round_number: int) -> bool:
         """Whether this round's evaluation measures each source's contribution. The last round's always does.

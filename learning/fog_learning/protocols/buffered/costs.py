@@ -124,7 +124,7 @@ def requirements(
         replace(trainer_phase, bytes=up_bytes, saves=max(trainer_phase.saves, compresses)),
         replace(server_phase, bytes=down_bytes + evaluation_bytes),
     )
-    concurrency = None if job.participation is None else job.participation.sample_size(slots)
+    concurrency = job.sample_size(slots)
     return (
         replace(
             sync_requirements,
@@ -166,9 +166,7 @@ def traffic(
         still_training = min(other_trainers, job.participation.sample_size(trainer_count) - 1)
     up_bytes, down_bytes = _bytes_per_update(job, plan, spec, buffer_size, trainer_count)
     evaluation_bytes = estimate.formula_bytes - 2 * updates * full_bytes
-    evaluations = sum(
-        record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
-    )
+    evaluations = sum(job.evaluation.is_due(record.round, job.train.rounds) for record in records)
     if job.evaluation.where == "federated" and evaluations:
         bytes_per_trainer = full_bytes + (evaluations - 1) * _bytes_per_evaluation(job, plan, spec, buffer_size)
         federated_bytes = trainer_count * bytes_per_trainer

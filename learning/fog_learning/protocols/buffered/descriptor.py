@@ -89,8 +89,6 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
     return replace(
         method,
         source="Nguyen et al. 2022, Algorithm 1",
-        # The server may run on any node ("free"), needs no torch (`light`), and has its checkpoints replicated
-        # (`stateful`). There is one trainer on the node of each slot.
         roles=(
             Role(SERVER, BufferServer, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR)),
             Role("trainer", BufferTrainer, bound="slot", talks_to=(SERVER,)),

@@ -276,7 +276,7 @@ class ConsensusState(Struct):
             **{f"from{i}": share.value for i, (_, share) in enumerate(shares)},
         }
         output_handles = {"value": self.value} if isinstance(self.value, Handle) else {}
-        params: dict[str, float | int | str] = {f"w{i}": w for i, (w, _) in enumerate(shares)}
+        params: OpParams = {f"w{i}": w for i, (w, _) in enumerate(shares)}
         params |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
         if self.clip:
             params["clip"] = self.clip

@@ -63,7 +63,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.core.method import ModelFacts, PersonalisationKind, Role, round_log_of
+from fog_learning.core.method import ModelFacts, PersonalisationKind, Role, Section, round_log_of
 from fog_learning.core.op_table import ops_named
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.features.strategy import check_server_step
@@ -99,10 +99,19 @@ MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 COMPRESSION_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
 """The additional messages of a job with compression."""
 
-# The server may run on any node (`free`), needs torch only to evaluate (`light`), has its checkpoints replicated
-# (`stateful`), and broadcasts to the trainers (`casts_to`).
 SERVER: Final = Role(
     "server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",)
+)
+SECTIONS: Final[tuple[Section, ...]] = (
+    "data",
+    "train",
+    "participation",
+    "rounds",
+    "stragglers",
+    "aggregation",
+    "evaluation",
+    "compression",
+    "adaptation",
 )
 OPS: Final = ops_named(
     "init",

@@ -36,30 +36,18 @@ def check(job: JobFile, plan: StarSettings) -> None:
 PERSONALISED_STAR: Final = Method(
     name="",
     title="",
-    source="",  # the method's paper
+    source="",
     plan=StarSettings,
-    # The kinds of participant. There is one trainer for each slot, that is, for each node's part of the data.
     roles=(replace(star.SERVER, talks_to=("trainer",)), Role("trainer", Trainer, bound="slot", talks_to=("server",))),
     messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES),
-    ops=(*star.OPS, *compression.OPS),  # the tensor computations that the participants request by name
-    root="server",  # the role that closes rounds
-    build=star.build,  # creates each participant's initial state
-    # The sections that a job file may have.
-    sections=(
-        "data",
-        "train",
-        "participation",
-        "rounds",
-        "stragglers",
-        "aggregation",
-        "evaluation",
-        "compression",
-        "adaptation",
-    ),
-    headline=(EVALUATION_METRICS, LOSS),  # the primary metrics
+    ops=(*star.OPS, *compression.OPS),
+    root="server",
+    build=star.build,
+    sections=star.SECTIONS,
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=star.idle,  # finds job keys that have no effect
-    demands=requirements,  # estimates computation, traffic and memory
-    traffic=traffic,  # estimates the bytes that the completed rounds have sent
+    idle=star.idle,
+    demands=requirements,
+    traffic=traffic,
     summed="train",  # the computation whose outputs the server needs only as a weighted mean
 )

@@ -85,7 +85,7 @@ def requirements(
     blocks = (len(spec.facts()) + len(spec.exits)) * _block_overhead(job, spec) + 1
     # A node's overhead per step is measured on a benchmark model, so count in steps of that model.
     benchmark_steps = passes * steps * blocks / BENCHMARK_MODEL_BLOCKS
-    sample_size = None if job.participation is None else job.participation.sample_size(slots)
+    sample_size = job.sample_size(slots)
     updates = sample_size or slots
     up_bytes, down_bytes = link_bytes(job, spec, updates, plan.layers) or (weight_bytes, weight_bytes)
     compresses = job.compression is not None

@@ -85,9 +85,7 @@ def traffic(
     if job.evaluation.by == "data_node":
         # A node with training data evaluates in place of the server, so each evaluated model is sent to it.
         # `spec.exchanged` is the model's number of values.
-        evaluation_count = sum(
-            record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
-        )
+        evaluation_count = sum(job.evaluation.is_due(record.round, job.train.rounds) for record in records)
         formula_bytes += bytes_per_value * spec.exchanged * evaluation_count
     total_steps = sum(local_steps_of(record, steps) for record in records)
     paper_values = sum(

@@ -215,7 +215,7 @@ class ConsensusLeader(Struct):
     def error_op(self) -> RunOp:
         """Return the op that measures the consensus error. Its tag is `error_op_tag`."""
         reports = [self.done_reports[name] for name in self.members]
-        params: dict[str, float | int | str] = {f"m{i}": report.mass for i, report in enumerate(reports)}
+        params: OpParams = {f"m{i}": report.mass for i, report in enumerate(reports)}
         params["exact"] = int(all(report.is_exact for report in reports))
         if self.component_by_member:
             params |= {f"part{i}": self.component_by_member[name] for i, name in enumerate(self.members)}

@@ -25,6 +25,7 @@ from fog_common.runtime.machine import (
     Metrics,
     OpCompleted,
     OpFailed,
+    OpParams,
     Peer,
     Ref,
     RunOp,
@@ -437,7 +438,7 @@ class ClusterMember(Struct):
             consensus.got_invalid_share = False
         if consensus.phase == "settled" and self.sketched_iteration != position and consensus.value is not None:
             self.sketched_iteration = position
-            params: dict[str, float | int | str] = {
+            params: OpParams = {
                 "size": self.consensus_settings.sketch,
                 "seed": sketch_seed(self.seed, *position),
             }

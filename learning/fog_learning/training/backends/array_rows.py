@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import prod
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.inputs import Inputs, Scale
+from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset
 from fog_learning.data.box_targets import are_boxes, renumbered_labels
 from fog_learning.data.lazy import LazyRows
@@ -17,7 +18,6 @@ from fog_learning.data.merged_classes import needs_renumbering
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.training.backends.file_rows import FileRows
 
-Array = np.ndarray[Any, Any]
 BATCH_VALUES: Final = 1 << 18
 """The number of input values that are scaled at a time."""
 

@@ -19,6 +19,7 @@ import numpy as np
 from blake3 import blake3
 
 from fog_common.errors import ConfigError
+from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset, LoadOptions
 from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import PinnedBase, Pretrained
@@ -26,7 +27,6 @@ from fog_learning.models.pretrained.base_session import Accelerate, BaseSession
 from fog_learning.training.backends.feature_cache import FeatureCache
 from fog_learning.training.backends.model_outline import ReadDataset
 
-Array = np.ndarray[Any, Any]
 CHUNK_ROWS: Final = 8
 """The number of examples that are decoded, and whose features are stored, at a time."""
 KEY_BYTES: Final = 16

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
+from fog_learning.core.arrays import Array
 from fog_learning.data import NoData
 from fog_learning.data.base import DataError, Dataset
 from fog_learning.data.requests.served_columns import format_names
@@ -23,8 +24,6 @@ from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.training.captured import read_captured
-
-Array = np.ndarray[Any, Any]
 
 
 def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapping[str, str]) -> Dataset | None:

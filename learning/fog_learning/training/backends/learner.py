@@ -24,13 +24,12 @@ from msgspec import UNSET
 
 from fog_common.disclosure import problem_of, public, wrap_problem
 from fog_common.errors import FogError, OpError
-from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire import tensors
 from fog_common.wire.data.inputs import ExampleSummary, Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.text import format_list
-from fog_learning.core.array_backend import run_numpy_op
+from fog_learning.core.array_backend import ArrayBackendDefaults, run_numpy_op
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
-from fog_learning.core.backend import BackendDefaults, OpResult
+from fog_learning.core.backend import OpResult
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.op import BATCH_SHARE_PARAM
 from fog_learning.core.registry import method_of
@@ -73,7 +72,7 @@ EVALUATE_ELSEWHERE_HINT: Final = (
 )
 
 
-class LearnerBackend(BackendDefaults):
+class LearnerBackend(ArrayBackendDefaults):
     """Runs a job's ops by calling the user's Learner.
 
     The preflight builds a Learner for each local slot, reads the initial weights, and does a dry run of training and
@@ -172,10 +171,6 @@ class LearnerBackend(BackendDefaults):
                 self.close()
         return self._problems
 
-    def speed(self) -> NodeSpeed:
-        """Return an empty measurement of the node's speed, because the benchmark needs torch."""
-        return NodeSpeed()
-
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self._slots = dict(slots)
         self._roster_size = roster_size
@@ -239,12 +234,6 @@ class LearnerBackend(BackendDefaults):
             "examples": float(examples),
             **norm_metric,
         }
-
-    def encode(self, value: Arrays) -> bytearray | memoryview:
-        return value.encode()
-
-    def decode(self, content: Any) -> Arrays:
-        return Arrays.decode(content)
 
     def close(self) -> None:
         """End the Learner's process; the next op that needs it starts another."""

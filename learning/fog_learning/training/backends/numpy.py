@@ -16,11 +16,11 @@ from msgspec import UnsetType
 
 from fog_common.disclosure import join_problems, problem_of, public, wrap_problem
 from fog_common.errors import ConfigError, FogError, OpError
-from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
+from fog_learning.core.array_backend import ArrayBackendDefaults
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
-from fog_learning.core.backend import Backend, BackendDefaults, OpResult, open_backend
+from fog_learning.core.backend import Backend, OpResult, open_backend
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
@@ -45,7 +45,7 @@ from fog_learning.training.backends.unfreezing import run_aligned
 from fog_learning.validation.job_reader import missing_shape_reason
 
 
-class PlainBackend(BackendDefaults):
+class PlainBackend(ArrayBackendDefaults):
     """Runs plain ops with numpy, and forwards all others to engines that it opens on demand.
 
     It takes the arguments of TorchBackend and passes them on to those engines, which must accept Arrays as inputs.
@@ -103,10 +103,6 @@ class PlainBackend(BackendDefaults):
         except FogError as error:
             return [problem_of(error, reads_rows=False)]
 
-    def speed(self) -> NodeSpeed:
-        """Return an empty measurement, because the benchmark needs torch."""
-        return NodeSpeed()
-
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self._assignment = (dict(slots), roster_size, inputs or self._job_inputs)
 
@@ -130,9 +126,6 @@ class PlainBackend(BackendDefaults):
             return value.encode()
         torch_backend, _ = self._engines["torch"]
         return torch_backend.encode(value)
-
-    def decode(self, content: Any) -> Arrays:
-        return Arrays.decode(content)
 
     # -- the frozen base -------------------------------------------------------------------
 

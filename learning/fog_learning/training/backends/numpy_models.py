@@ -18,11 +18,10 @@ from msgspec.structs import replace
 from fog_common.disclosure import problem_of, public, wrap_problem
 from fog_common.errors import FogError, OpError
 from fog_common.runtime.machine import Metrics
-from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.array_backend import run_numpy_op
+from fog_learning.core.array_backend import ArrayBackendDefaults, run_numpy_op
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.backend import BackendDefaults, OpResult
+from fog_learning.core.backend import OpResult
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Op
 from fog_learning.core.registry import method_of
@@ -40,7 +39,7 @@ from fog_learning.training.backends.sums_rows import open_rows
 from fog_learning.validation.job_reader import missing_shape_reason
 
 
-class NumpyModelBackend(BackendDefaults, ABC):
+class NumpyModelBackend(ArrayBackendDefaults, ABC):
     """Runs the ops of a job on one node. A subclass trains and evaluates its model.
 
     It takes the arguments of TorchBackend. `base_host` gives a pretrained base the node's execution providers.
@@ -105,10 +104,6 @@ class NumpyModelBackend(BackendDefaults, ABC):
         except FogError as error:
             return [problem_of(error)]
 
-    def speed(self) -> NodeSpeed:
-        """Return an empty measurement of the node's speed, because the benchmark needs torch."""
-        return NodeSpeed()
-
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         if inputs is not None:
             self._job_inputs = inputs
@@ -129,12 +124,6 @@ class NumpyModelBackend(BackendDefaults, ABC):
         if op == "train":
             return self._train(inputs["weights"], slot, params)
         raise OpError(public(f"the model {self.job.model['name']} cannot run the op {op}"))
-
-    def encode(self, value: Arrays) -> bytearray | memoryview:
-        return value.encode()
-
-    def decode(self, content: Any) -> Arrays:
-        return Arrays.decode(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
 

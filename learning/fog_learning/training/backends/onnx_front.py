@@ -17,11 +17,11 @@ from msgspec import structs
 from fog_common.disclosure import problem_of
 from fog_common.errors import FogError, OpError
 from fog_common.system.heap import return_freed_memory
-from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.compression.codecs.activations import pack_for_cut
+from fog_learning.core.array_backend import ArrayBackendDefaults
 from fog_learning.core.arrays import Array, Arrays
-from fog_learning.core.backend import BackendDefaults, OpResult
+from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.costs.segments import rows_per_evaluation
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
@@ -40,7 +40,7 @@ from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretr
 from fog_learning.training.backends.sums_evaluation import evaluate_outputs
 
 
-class OnnxFrontBackend(BackendDefaults):
+class OnnxFrontBackend(ArrayBackendDefaults):
     """It takes the arguments of TorchBackend. `on_unfit` is called if the trunk moves here."""
 
     def __init__(
@@ -88,10 +88,6 @@ class OnnxFrontBackend(BackendDefaults):
         self.classes, self.examples, self.notes = findings.classes, findings.examples, findings.notes
         return problems
 
-    def speed(self) -> NodeSpeed:
-        """Return an empty measurement, because the benchmark needs torch."""
-        return NodeSpeed()
-
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         if inputs is not None:
             self._rows.apply_inputs(inputs)
@@ -114,12 +110,6 @@ class OnnxFrontBackend(BackendDefaults):
         reason = f"the op {op} needs torch and the whole base, so a new worker starts with them"
         self._on_unfit(reason)
         raise OpError(reason)
-
-    def encode(self, value: Arrays) -> bytearray | memoryview:
-        return value.encode()
-
-    def decode(self, content: Any) -> Arrays:
-        return Arrays.decode(content)
 
     def _forward(self, slot: int, step: int, piece: int, count: int) -> OpResult:
         rows = self._rows.train(slot)

@@ -118,7 +118,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int, holds_whole_model: 
         custom_module = None  # it is built again after the step, which needs the memory
     try:
         for op in method_of(backend.job).ops:
-            # An op is a named tensor computation of the method. `trial` names the function for its dry run, if any.
+            # `trial` names the function for an op's dry run, if any.
             if op.trial:
                 resolve_function(op.trial)(small_batch_backend, slot)
         release_spare_buffer()  # frees memory that was kept for reuse

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from blake3 import blake3
 
+from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset
 from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import Pretrained
@@ -25,7 +26,6 @@ from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.feature_cache import FeatureCache
 from fog_learning.training.backends.model_outline import ReadDataset
 
-Array = np.ndarray[Any, Any]
 CHUNK_ROWS: Final = 32
 """The number of examples that are decoded, and whose features are stored, at a time."""
 

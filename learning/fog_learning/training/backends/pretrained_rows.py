@@ -15,6 +15,7 @@ from msgspec.structs import replace as replace_keys
 
 from fog_common.disclosure import public
 from fog_common.wire.data.media import ImageInput, TextInput
+from fog_learning.core.arrays import Array
 from fog_learning.data import DataError, Dataset, LoadOptions
 from fog_learning.data.images.bit_depth import MEASURE_BITS
 from fog_learning.data.images.pixels import fit_image
@@ -26,8 +27,6 @@ from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.training.backends.model_outline import ReadDataset
-
-Array = np.ndarray[Any, Any]
 
 
 def wrap_reader_for_pretrained(

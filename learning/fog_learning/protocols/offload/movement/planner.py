@@ -21,6 +21,7 @@ from fog_common.runtime.machine import (
     Left,
     Machine,
     OpCompleted,
+    OpParams,
     Peer,
     ReportMetric,
     Restored,
@@ -132,7 +133,7 @@ class FlowPlanner(Machine):
         nodes = [RowNode(report, report.link or self.trainers[report.slot].link) for report in reports]
         return [RunOp("plan_rows", {}, ("planned", reported_round), self.planning_params(nodes))]
 
-    def planning_params(self, nodes: list[RowNode]) -> dict[str, float | int | str]:
+    def planning_params(self, nodes: list[RowNode]) -> OpParams:
         """Return the params of the op `plan_rows` for these nodes."""
         return {
             "nodes": msgspec.json.encode(nodes).decode(),

@@ -27,6 +27,7 @@ from fog_common.runtime.machine import (
     Nearby,
     OpCompleted,
     OpFailed,
+    OpParams,
     Peer,
     Ref,
     ReportMetric,
@@ -502,7 +503,7 @@ class RowQueue(Struct):
             * (min(self.held_rows[key].last_interval, self.interval - 1) + 1 - first_due)
             for key, first_due in due_portions.items()
         )
-        params: dict[str, float | int | str] = {
+        params: OpParams = {
             "slot": self.slot,
             "first": first,
             "interval": self.interval,

@@ -113,9 +113,6 @@ class RefitBackend(BaselineRounds[Offer]):
             fit.rows * parent.machine_count < NEWCOMER_SHARE * parent.coverage.rows and alarm_share < MAX_ALARM_SHARE
         )
 
-    def preflight(self) -> list[str]:
-        return []
-
     def count_rows(self, slot: int) -> int:
         return 1
 

@@ -19,13 +19,12 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.baselines import MAX_LEARNED_MACHINES, MachinePlace
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.array_backend import run_numpy_op
+from fog_learning.core.array_backend import ArrayBackendDefaults, run_numpy_op
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.backend import BackendDefaults, OpResult
+from fog_learning.core.backend import OpResult
 from fog_learning.core.registry import method_of
 from fog_learning.job.privacy import MAX_MASKED_BUFFER
 from fog_learning.job.sections import JobFile
@@ -38,7 +37,7 @@ _ATTACHMENT: Final = re.compile(r"\+[0-9]{1,6}")
 OfferT = TypeVar("OfferT")
 
 
-class BaselineRounds(BackendDefaults, ABC, Generic[OfferT]):
+class BaselineRounds(ArrayBackendDefaults, ABC, Generic[OfferT]):
     """An offer is what a node attaches for one of its machines."""
 
     _offers: msgspec.msgpack.Decoder[Any]
@@ -71,18 +70,9 @@ class BaselineRounds(BackendDefaults, ABC, Generic[OfferT]):
             raise OpError(public("the nodes have not agreed on the model's inputs yet"))
         return self._inputs
 
-    def speed(self) -> NodeSpeed:
-        return NodeSpeed()
-
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self._slots = dict(slots)
         self._inputs = inputs or self._inputs
-
-    def encode(self, value: Arrays) -> bytearray | memoryview:
-        return value.encode()
-
-    def decode(self, content: Any) -> Arrays:
-        return Arrays.decode(content)
 
     def initial_arrays(self) -> Arrays:
         return _as_weights(self._empty_sums(), 1.0)
