@@ -60,6 +60,7 @@ def test_a_comment_in_code_is_no_heading_and_a_link_is_no_text() -> None:
         ("straggler", "how-to/stragglers"),
         ("revoke stolen node", "how-to/tls"),
         ("raspbery pi", "how-to/boards"),
+        ("how do I add a camera", "how-to/cameras"),
         ("excel", "how-to/tables"),
     ],
 )
