@@ -1,8 +1,7 @@
-"""The form of fogctl's table of commands, which app.py fills in, and the text of `fogctl --help`."""
+"""The table of fogctl's commands, and the text of `fogctl --help`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 DESCRIPTION: Final = "Train and serve models on edge machines over MQTT."
@@ -33,18 +32,66 @@ class Command(NamedTuple):
     """The subcommand that runs if none is named."""
 
 
-class CommandTable:
-    """The commands under their headings."""
+_JOB_RECORDS: Final = ("history:history", "history:compare", "history:nodes", "history:contributions", "logs:logs")
+SECTIONS: Final = {
+    "First steps": (
+        Command("demo", "demo:demo", "Try foglearn with a small fleet on this machine.", connects=False),
+        Command("watch", "watch:watch", "Learn what is normal for a sensor or camera, and raise alarms."),
+        Command("train", "train:train", "Train a model on a data set of the nodes, or on a folder here."),
+        Command("serve", "serving:serve", "Run a trained model on the nodes."),
+        Command("status", "status:status", "Show what needs attention, the nodes and the served models."),
+        Command("alarms", "alarms:app", "List, explain and answer the alarms of the machines.", default="list"),
+        Command("ui", "ui:ui", "Show the fleet in a browser."),
+        Command("label", "label:label", "Label a served model's examples in a browser."),
+        Command("docs", "docs:docs", "Search and read the manual.", connects=False),
+    ),
+    "Use and improve a model": (
+        Command("predict", "predict:predict", "Run a model on files, a video or a camera, here.", connects=False),
+        Command("infer", "infer:infer", "Send files to a served model, and show its answers."),
+        Command("model", "registry:app", "List, tag, export and delete trained models."),
+        Command("loop", "loop:app", "Retrain a served model on examples that people label."),
+        Command("rollout", "rollout:rollout", "Replace a served version step by step, or roll back."),
+        Command("drift", "drift:drift", "Show where the inputs of a served model have changed."),
+    ),
+    "Run the fleet": (
+        Command("node", "nodes:app", "Inspect and manage the nodes.", more_subcommands=("node_logs:logs",)),
+        Command("data", "data:app", "List, record and inspect the data sets on the nodes."),
+        Command("job", "jobs:app", "Watch and manage jobs, and fetch their results.", more_subcommands=_JOB_RECORDS),
+        Command("top", "top:top", "Show nodes, jobs and traffic live."),
+        Command("doctor", "doctor:doctor", "Check this machine and the fleet, and suggest fixes."),
+        Command("broker", "broker:app", "Set up an MQTT broker for a local network."),
+        Command("ca", "ca:app", "Replace the fleet's certificate authority."),
+        Command("enroll", "enroll:enroll", "Add nodes: print a command to run on each machine."),
+        Command("device", "devices:app", "Manage devices that ask served models by MQTT."),
+        Command("operator", "operators:app", "List and revoke the people who manage the fleet."),
+        Command("audit", "audit:audit", "Show who changed what, and what was refused."),
+    ),
+    "Write your own jobs": (
+        Command("examples", "examples:examples", "Write the example jobs and dashboards to a folder.", connects=False),
+        Command("new", "new:new", "Create a project for your own training code.", connects=False),
+        Command("architectures", "model_zoo:app", "List and describe the built-in kinds of model.", default="list"),
+        Command("methods", "methods:app", "List and describe the learning methods.", default="list"),
+        Command("validate", "validate:validate", "Check a job file.", connects=False),
+        Command("plan", "plan:plan", "Show where a job's tasks would run, without submitting it."),
+        Command("submit", "jobs:submit", "Submit a job file to the coordinator."),
+        Command("topology", "topology:topology", "Show the tree of a job or of the fleet."),
+    ),
+    "Experiment": (
+        Command("sim", "sim:sim", "Simulate a job on modelled machines and links.", connects=False),
+        Command("sweep", "sweep:sweep", "Run a job for every combination of some values."),
+        Command("replay", "replay:replay", "Run new episodes with a multi-agent job's policies.", connects=False),
+        Command("paper", "paper:app", "Reproduce the experiments of the papers."),
+    ),
+}
+"""The commands under their headings in `fogctl --help`."""
+COMMANDS: Final = {command.name: command for section in SECTIONS.values() for command in section}
 
-    def __init__(self, sections: Mapping[str, Sequence[Command]]) -> None:
-        self._sections = sections
-        self.commands = {command.name: command for section in sections.values() for command in section}
 
-    def overview(self) -> str:
-        """Return the text of `fogctl --help`."""
-        width = max(map(len, self.commands))
-        blocks = ["Usage: fogctl COMMAND [ARGS]...", DESCRIPTION]
-        for heading, section in self._sections.items():
-            lines = [f"  {command.name:{width}}  {command.summary}" for command in section]
-            blocks.append("\n".join([f"{heading}:", *lines]))
-        return "\n\n".join([*blocks, _OPTIONS, EXIT_CODES.replace(" 4 ", "\n4 ")])
+def overview() -> str:
+    """Return the text of `fogctl --help`."""
+    width = max(map(len, COMMANDS))
+    blocks = ["Usage: fogctl COMMAND [ARGS]...", DESCRIPTION]
+    for heading, section in SECTIONS.items():
+        lines = [f"  {command.name:{width}}  {command.summary}" for command in section]
+        blocks.append("\n".join([f"{heading}:", *lines]))
+    return "\n\n".join([*blocks, _OPTIONS, EXIT_CODES.replace(" 4 ", "\n4 ")])

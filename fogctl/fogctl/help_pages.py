@@ -8,6 +8,8 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from fog_common.cli.conversions import LightCommand
+
 MAX_COLUMNS: Final = 80
 MAX_TERM_COLUMNS: Final = 22
 """A longer option gets a line of its own above its description."""
@@ -31,6 +33,13 @@ RARE_OPTIONS: Final = {
     "ui": "--host --token-file --tls-cert --tls-key",
 }
 """For the commands with many options, those that follow the everyday ones under "More options"."""
+
+
+class LeafCommand(LightCommand):
+    """A command without subcommands."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(command_help(self, ctx))
 
 
 def command_help(command: Any, context: Any) -> str:

@@ -1,4 +1,4 @@
-"""Builds typer's parser from the table of commands in app.py. A command's module is imported when it is looked up."""
+"""Builds typer's parser from the table of commands. A command's module is imported when it is looked up."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from functools import cache, partial
 from importlib import import_module
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.models import CommandInfo
 
-from fog_common.cli.conversions import skip_needless_conversions
+from fog_common.cli.conversions import LightGroup
+from fog_common.cli.error_exit import UsageError, usage_error
 from fog_common.compat.version import version
 from fogctl import help_pages
-from fogctl.command_table import DESCRIPTION, EXIT_CODES, Command, CommandTable
+from fogctl.command_table import COMMANDS, DESCRIPTION, EXIT_CODES, Command, overview
 
-_CATALOGUES: Final = ("methods", "architectures")
-"""The groups that list their entries if no subcommand is given."""
 _MEANT_BY: Final = {
     "delete": "rm",
     "deploy": "serve",
@@ -37,11 +36,7 @@ _MEANT_BY: Final = {
 MAX_SUGGESTIONS: Final = 4
 
 
-class UsageError(Exception):
-    """The command line itself is wrong."""
-
-
-class _Group(TyperGroup):
+class _Group(LightGroup):
     """A command with subcommands, such as `fogctl job`."""
 
     default_command = ""
@@ -51,9 +46,6 @@ class _Group(TyperGroup):
         if self.default_command and names_no_command and not ctx.resilient_parsing:
             args = [self.default_command, *args]
         return super().parse_args(ctx, args)
-
-    def get_params(self, ctx: Any) -> list[Any]:
-        return skip_needless_conversions(super().get_params(ctx))
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(self.commands)
@@ -99,19 +91,17 @@ class _LazyCommands(Mapping[str, Any]):
 class _Program(_Group):
     """The top level of fogctl, which lists and completes its commands without importing them."""
 
-    table: ClassVar[CommandTable]
-
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        builders = {name: partial(_parser_of, entry) for name, entry in self.table.commands.items()}
+        builders = {name: partial(_parser_of, entry) for name, entry in COMMANDS.items()}
         self.commands = _LazyCommands(builders)  # type: ignore[assignment]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        formatter.write(self.table.overview())
+        formatter.write(overview())
 
     def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
         outline = TyperGroup(
-            commands=[TyperCommand(name, short_help=entry.summary) for name, entry in self.table.commands.items()],
+            commands=[TyperCommand(name, short_help=entry.summary) for name, entry in COMMANDS.items()],
             params=self.params,
         )
         ctx.command = outline
@@ -120,17 +110,17 @@ class _Program(_Group):
     def _suggestions(self, word: str) -> list[str]:
         """Also suggest the groups that have the word as a subcommand, such as `job logs` for `logs`."""
         meant = _MEANT_BY.get(word, word.removesuffix("s"))
-        if name := next((name for name in (word, meant) if name in self.table.commands), None):
+        if name := next((name for name in (word, meant) if name in COMMANDS), None):
             return [name]
         parsers: Mapping[str, Any] = self.commands
         subcommands = [
             f"{group} {name}"
-            for group, entry in self.table.commands.items()
+            for group, entry in COMMANDS.items()
             if entry.target.endswith(":app")
             for name in dict.fromkeys((word, meant))
             if name in parsers[group].commands
         ]
-        return subcommands[:MAX_SUGGESTIONS] or _similar(word, list(self.table.commands))
+        return subcommands[:MAX_SUGGESTIONS] or _similar(word, list(COMMANDS))
 
 
 def _find(target: str) -> tuple[Any, Any]:
@@ -181,60 +171,33 @@ def _options(
     """Options before the command."""
 
 
-@cache
-def typer_app(table: CommandTable) -> typer.Typer:
-    """Return the typer application with the commands of the table."""
-    return typer.Typer(
-        name="fogctl",
-        cls=type("Program", (_Program,), {"table": table}),
-        callback=_options,
-        help=DESCRIPTION,
-        epilog=EXIT_CODES,
-        no_args_is_help=True,
-        pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"]},
-    )
+app = typer.Typer(
+    name="fogctl",
+    cls=_Program,
+    callback=_options,
+    help=DESCRIPTION,
+    epilog=EXIT_CODES,
+    no_args_is_help=True,
+    pretty_exceptions_enable=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+_PROGRAM: Final = typer.main.get_command(app)
 
 
-@cache
-def _program(table: CommandTable) -> Any:
-    return typer.main.get_command(typer_app(table))
-
-
-def parse_and_run(table: CommandTable, arguments: list[str]) -> int:
-    """Run one command and return its exit code, which is 2 for a usage error such as an unknown option."""
+def parse_and_run(arguments: list[str]) -> int:
     if arguments[:1] == ["help"]:
         arguments = [*arguments[1:], "--help"]
-    if arguments and arguments[0] in _CATALOGUES:
-        lacks_subcommand = len(arguments) == 1 or arguments[1].startswith("-")
-        asks_for_help = len(arguments) > 1 and arguments[1] in ("-h", "--help")
-        if lacks_subcommand and not asks_for_help:
-            arguments = [arguments[0], "list", *arguments[1:]]
     try:
-        exit_code = _program(table)(arguments, prog_name="fogctl", standalone_mode=False)
+        exit_code = _PROGRAM(arguments, prog_name="fogctl", standalone_mode=False)
     except typer.Abort:
         return 130  # interrupted, as by Ctrl-C
     except typer.Exit as exit_signal:
         return exit_signal.exit_code
-    except UsageError as error:
-        return _report(error, arguments)
     except Exception as error:
-        format_message = getattr(error, "format_message", None)  # a usage error of typer's parser
-        if format_message is None:
+        from fogctl.show.output import Output
+
+        if (mistake := usage_error(error, "fogctl")) is None:
             raise
-        message = format_message()
-        if type(error).__name__ == "NoArgsIsHelpError":  # its message is the help
-            typer.echo(message)
-            message = "no command given"
-        context = getattr(error, "ctx", None)
-        command_path = context.command_path if context is not None else "fogctl"
-        separator = " " if message.endswith("?") else "; "
-        return _report(UsageError(f"{message.rstrip('.')}{separator}see `{command_path} --help`"), arguments)
+        Output(json="--json" in arguments).error(mistake, 2)
+        return 2
     return exit_code if isinstance(exit_code, int) else 0
-
-
-def _report(error: UsageError, arguments: list[str]) -> int:
-    from fogctl.show.output import Output
-
-    Output(json="--json" in arguments).error(error, 2)
-    return 2

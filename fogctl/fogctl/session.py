@@ -21,8 +21,7 @@ from fog_common.cli import json_envelope, standard_streams
 from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import FogError
 from fog_common.ids import validate_id
-from fogctl.help_pages import CONNECTION_OPTIONS
-from fogctl.leaf_command import LeafCommand
+from fogctl.help_pages import CONNECTION_OPTIONS, LeafCommand
 from fogctl.show.output import Output
 from fogctl.show.progress import TimeLeftLine
 from foglearn.long_work import listening

@@ -16,7 +16,7 @@ import typer
 
 from fog_agent.app import _build_parser
 from fog_coordinator.shell.app import app as coordinator
-from fogctl.app import app as fogctl
+from fogctl.parser import app as fogctl
 from tools.reference import markdown
 
 INTRODUCTION: Final = """# Command line

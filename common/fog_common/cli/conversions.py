@@ -9,21 +9,30 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 
 class LightCommand(TyperCommand):
     """A command that converts only the values that need it."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return skip_needless_conversions(super().get_params(ctx))
+        return _skip_needless_conversions(super().get_params(ctx))
 
 
-def skip_needless_conversions(parameters: list[Any]) -> list[Any]:
+class LightGroup(TyperGroup):
+    """A group that converts only the values that need it."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _skip_needless_conversions(super().get_params(ctx))
+
+
+def _skip_needless_conversions(parameters: list[Any]) -> list[Any]:
     """Let the values pass that have their type already, such as defaults and names, and return the parameters."""
     for parameter in parameters:
         if hasattr(parameter, "type_descriptor"):
             parameter.process_value = partial(_process_value, parameter)
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""  # typer's help would show `<bool>`, as if a value had to follow
     return parameters
 
 

@@ -16,6 +16,10 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.wire.text import printable
 
 
+class UsageError(ConfigError):
+    """The command line itself is wrong."""
+
+
 def report_error(error: Exception, argv: Sequence[str], program: str, prefix: str) -> int:
     """Print an error and return the exit code, which is 1 for an internal error.
 
@@ -37,13 +41,16 @@ def report_error(error: Exception, argv: Sequence[str], program: str, prefix: st
     return code
 
 
-def usage_error(error: Exception, program: str) -> ConfigError | None:
-    """Convert a usage error from typer into a `ConfigError` that points to `--help`. Return None for other errors."""
+def usage_error(error: Exception, program: str) -> UsageError | None:
+    """Return a mistake in the command line as a `UsageError` that points to `--help`, and None for other errors."""
     format_message = getattr(error, "format_message", None)  # typer's usage errors have this method
     if format_message is None:
-        return None
+        return error if isinstance(error, UsageError) else None
+    message = format_message()
+    if type(error).__name__ == "NoArgsIsHelpError":  # its message is the help, unless typer has printed that
+        print(message, end="\n" if message else "")  # noqa: T201
+        message = "no command given"
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else program
-    message = (format_message() or "no command given").rstrip(".")
     separator = " " if message.endswith("?") else "; "
-    return ConfigError(f"{message}{separator}see `{path} --help`")
+    return UsageError(f"{message.rstrip('.')}{separator}see `{path} --help`")

@@ -42,8 +42,8 @@ from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
 from fog_testkit.standins.integers import StandinBackend
-from fogctl.app import app
 from fogctl.commands.doctor import Check
+from fogctl.parser import app
 from foglearn.demo.retraining_loop import Accuracies, DemoResult
 from support.announcing_fleet import AnnouncingFleet
 from support.data_stats import DirectStatsClient, write_skewed_tables

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from fog_common.wire.text import format_duration
 from fog_learning.models import MODELS
 from fogctl import app as fogctl
+from fogctl import parser
 from fogctl.session import Session, command
 from fogctl.show.output import Output, format_bytes
 from support.cli import JOB, data_of, error_of, run
@@ -196,7 +197,7 @@ def test_no_word_of_the_help_is_taken_for_markup() -> None:
         for child in getattr(command, "commands", {}).values():
             yield from texts(child)
 
-    found = list(texts(typer.main.get_command(fogctl.app)))
+    found = list(texts(typer.main.get_command(parser.app)))
     assert len(found) > 100
     assert [text for text in found if Text.from_markup(text).plain != text] == []
 

@@ -11,7 +11,7 @@ import typer
 
 from fog_agent import app as agent
 from fog_coordinator.shell import app as coordinator
-from fogctl import app as fogctl
+from fogctl import parser
 
 
 def tree(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -20,7 +20,7 @@ def tree(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], Any]]:
         yield from tree(child, *path, name)
 
 
-@pytest.mark.parametrize("app", [fogctl.app, coordinator.app], ids=["fogctl", "fog-coordinator"])
+@pytest.mark.parametrize("app", [parser.app, coordinator.app], ids=["fogctl", "fog-coordinator"])
 def test_every_command_lists_its_options_and_no_flag_shows_a_type(
     app: typer.Typer, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import typer
 
-from fogctl import app
+from fogctl import parser
+from fogctl.command_table import COMMANDS
 from fogctl.help_pages import RARE_OPTIONS
 from fogctl.session import Session, command
 from support.cli import run
@@ -27,7 +28,7 @@ def leaves(group: Any, *path: str) -> Iterator[tuple[str, Any]]:
 
 @pytest.fixture(scope="module")
 def commands() -> dict[str, Any]:
-    return dict(leaves(typer.main.get_command(app.app)))
+    return dict(leaves(typer.main.get_command(parser.app)))
 
 
 def test_the_help_begins_with_the_first_steps(capsys: Capture) -> None:
@@ -39,7 +40,7 @@ def test_the_help_begins_with_the_first_steps(capsys: Capture) -> None:
 
 
 def test_every_help_fits_80_columns(capsys: Capture, commands: dict[str, Any]) -> None:
-    for name in ["", *app.TABLE.commands, *commands]:
+    for name in ["", *COMMANDS, *commands]:
         code, printed, _ = run(capsys, *name.split(), "--help")
         assert code == 0 and max(map(len, printed.splitlines())) <= 80, printed
 

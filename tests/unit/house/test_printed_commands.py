@@ -15,7 +15,7 @@ import typer
 from fog_common.wire.text import last_argument, path_argument
 from fog_coordinator.alarms.verdict_state import VerdictState
 from fog_coordinator.watching.status import _held_text
-from fogctl import app
+from fogctl import parser
 from fogctl.show.layout import wrap_line
 
 ROOT = Path(__file__).parents[3]
@@ -104,7 +104,7 @@ def test_that_search_finds_a_name_in_both_kinds_of_text():
 def parameters(line):
     """Return what fogctl's own parser makes of a line."""
     _, group, name, *arguments = shlex.split(line)
-    return typer.main.get_command(app.app).commands[group].commands[name].make_context(name, arguments).params
+    return typer.main.get_command(parser.app).commands[group].commands[name].make_context(name, arguments).params
 
 
 @pytest.mark.parametrize("name", NAMES)
