@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sqlite3
+from bisect import insort
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from difflib import get_close_matches
@@ -22,9 +24,9 @@ _FILLER_WORDS: Final = frozenset(
 _MARK: Final = "\x01"
 """Stands before and after each word that matches."""
 _RANKED_SECTIONS: Final = f"""
-    SELECT page, title, heading, highlight(sections, 3, '{_MARK}', '{_MARK}'),
-        -weight * (bm25(sections, 0, 0, 1, 1) + 0.8 * bm25(sections, 0, 0, 2, 0) + 0.7 * bm25(sections, 2, 2, 0, 0)) AS score
-    FROM sections(?) ORDER BY score DESC
+    SELECT rowid, page, title, heading, highlight(sections, 3, '{_MARK}', '{_MARK}'),
+        -weight * (bm25(sections, 0, 0, 1, 1) + 0.8 * bm25(sections, 0, 0, 2, 0) + 0.7 * bm25(sections, 2, 2, 0, 0))
+    FROM sections(?)
 """
 """A word counts once in the section, again in its heading, and again in the name or title of its page."""
 
@@ -54,16 +56,19 @@ def search(query: str, texts: Mapping[str, str]) -> list[PageMatch]:
         )
         index.executemany("INSERT INTO sections VALUES (?, ?, ?, ?, ?)", sections)
         terms = [" ".join(words)]  # a section counts more if it has the words in a row
+        word_counts: Counter[int] = Counter()
         for word in [word for word in words if word not in _FILLER_WORDS] or words:
             spellings = [word, word.replace("iz", "is")]
-            if index.execute("SELECT 1 FROM sections(?)", [_any_of(spellings)]).fetchone():
-                terms += spellings
-            else:
-                terms += get_close_matches(word, {*_words(" ".join(section[3] for section in sections))}, 1, cutoff=0.8)
+            if not _rows_with(index, spellings):
+                spellings += get_close_matches(word, {*_words(" ".join(texts.values()))}, 1, cutoff=0.8)
+            word_counts.update(_rows_with(index, spellings))
+            terms += spellings
         rows = index.execute(_RANKED_SECTIONS, [_any_of(terms)]).fetchall()
     found: dict[tuple[str, str], list[tuple[float, str, str]]] = {}
-    for page, title, heading, text, score in rows:
-        found.setdefault((page, title), []).append((score, heading, text))
+    for row, page, title, heading, text, score in rows:
+        insort(
+            found.setdefault((page, title), []), (score * word_counts[row], heading, text), key=lambda each: -each[0]
+        )
     ranked = sorted(found.items(), key=lambda item: -item[1][0][0] - sum(score for score, *_ in item[1][1:2]) / 5)
     return [
         PageMatch(
@@ -74,6 +79,10 @@ def search(query: str, texts: Mapping[str, str]) -> list[PageMatch]:
         )
         for names, best in ranked[:MAX_PAGES]
     ]
+
+
+def _rows_with(index: sqlite3.Connection, terms: list[str]) -> list[int]:
+    return [row for (row,) in index.execute("SELECT rowid FROM sections(?)", [_any_of(terms)])]
 
 
 def _any_of(terms: list[str]) -> str:

@@ -169,7 +169,7 @@ def test_vgg16_is_shown_for_the_images_it_was_made_for(capsys: pytest.CaptureFix
 @pytest.mark.thorough
 def test_help_knows_the_exit_codes_and_every_command_has_json() -> None:
     runner = CliRunner()
-    top = runner.invoke(fogctl.app, ["--help"])
+    top = runner.invoke(parser.app, ["--help"])
     assert top.exit_code == 0
     assert "Exit codes" in top.output
     for arguments in (
@@ -183,7 +183,7 @@ def test_help_knows_the_exit_codes_and_every_command_has_json() -> None:
         ["validate"],
     ):
         text = runner.invoke(
-            fogctl.app, [*arguments, "--help"], env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}
+            parser.app, [*arguments, "--help"], env={"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}
         ).output
         assert "--json" in text, arguments
 
