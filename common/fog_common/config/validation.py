@@ -191,7 +191,10 @@ def describe_type(type: Any) -> str:
 
 def _mismatch_message(value: Any, type: Any, path: KeyPath) -> str:
     type_info = kinds.type_info(type)
-    message = f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+    expected = _describe_type_info(type_info)
+    if isinstance(type_info, kinds.UnionType) and all(isinstance(each, kinds.StructType) for each in type_info.types):
+        expected = f"a mapping with the key {_members(type)[0].__struct_config__.tag_field!r}"
+    message = f"expected {expected}, got {_format_redacted_value(path, value)}"
     if isinstance(type_info, kinds.StructType) and isinstance(value, str):
         scheme = value.partition("://")[0]
         text_keys = [field.encode_name for field in type_info.fields if isinstance(field.type, kinds.StrType)]

@@ -40,7 +40,7 @@ from foglearn.prediction import input_arrays, predict
 from support.entry import ManualWorker
 from support.operated import OperatedFleet
 from support.terminal import Terminal
-from support.wav import tone, wav
+from support.wav import compressed, tone, wav
 
 MEAN, STD = [0.485, 0.456, 0.406], [0.229, 0.224, 0.225]
 PLAIN = {"scale": (0, 1), "fit": "stretch"}
@@ -288,7 +288,7 @@ def test_a_fitting_photo_for_a_model_without_a_declaration_gets_a_note_on_scalin
 @pytest.mark.parametrize(
     ("row", "element", "peak"), [("1600", "float", 1), ("1,L", "float", 1), ("1600,1", "int16", 32768)]
 )
-def test_a_node_takes_a_wav_file_in_every_form_of_request(row, element, peak):
+def test_a_node_takes_a_recording_in_every_form_of_request(row, element, peak):
     reply, content = (
         node(echo(row, element, sound={"rate": 16_000, "length": 1600})),
         wav(tone(440, 48_000), 48_000, 24),
@@ -297,6 +297,7 @@ def test_a_node_takes_a_wav_file_in_every_form_of_request(row, element, peak):
         content,
         struct.pack("<BBHI", 1, 2, 0, 7) + content,
         body([base64.b64encode(content).decode()], "BYTES"),
+        compressed(tone(440, 48_000), rate=48_000),
     ):
         assert np.abs(tensor_array(reply(payload).outputs[0]).ravel() / peak - tone(440, 16_000))[100:-100].max() < 1e-3
     assert reply(content[:-10]).detail.startswith("the recording is truncated")

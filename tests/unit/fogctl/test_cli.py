@@ -13,7 +13,6 @@ from typer.testing import CliRunner
 
 from fog_common.wire.text import format_duration
 from fog_learning.models import MODELS
-from fogctl import app as fogctl
 from fogctl import parser
 from fogctl.session import Session, command
 from fogctl.show.output import Output, format_bytes
