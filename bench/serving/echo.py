@@ -7,22 +7,26 @@ from __future__ import annotations
 
 import sys
 
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
-
 from fog_agent.shared.http_config import HttpConfig
+from fog_agent.worker.http.connection import HttpConnection, HttpRequest
+from fog_agent.worker.http.response import HttpResponse
 from fog_agent.worker.http.server import HttpServer
 from fog_common.system.heap import keep_freed_memory
 
 
-async def echo(scope: Scope, receive: Receive, send: Send) -> None:
-    await Response(await Request(scope, receive).body())(scope, receive, send)
+class Echo:
+    async def answer(self, request: HttpRequest, connection: HttpConnection) -> None:
+        body = b""
+        while chunk := await connection.receive(request):
+            body += chunk
+        await connection.send(request, HttpResponse(body))
+
+    def count_error(self, reason: str) -> None: ...
 
 
 if __name__ == "__main__":
     keep_freed_memory()
-    server = HttpServer(echo, HttpConfig(port=0))
+    server = HttpServer(Echo(), HttpConfig(port=0))
     server.start()
     sys.stdout.write(f"{server.url}\n")
     sys.stdout.flush()

@@ -3,7 +3,7 @@
     python -m bench.serving.floor FILE
 
 It parses, checks, batches and encodes requests with the worker's own functions, but directly on httptools. It has no
-ASGI layer, state machine, deadlines, limits, error replies or metrics, so its cost is a floor for that of a worker.
+state machine, deadlines, limits, error replies or metrics, so its cost is a floor for that of a worker.
 FILE is the safetensors result of a training job. The server prints its URL, and exits when its standard input closes.
 """
 

@@ -97,7 +97,7 @@ def echo_server(signature: Signature = SIGNATURE, **options: Any) -> Iterator[Ec
     worker = EchoWorker(signature)
     config = HttpConfig(port=0, **options)
     app = InferenceApp(worker, config)
-    with closing(HttpServer(app, config, app.count_error)) as server:
+    with closing(HttpServer(app, config)) as server:
         server.start()
         worker.url = server.url
         worker.counters = app.counters

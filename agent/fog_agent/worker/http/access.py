@@ -1,6 +1,6 @@
 """Builds the token, TLS context, socket and URL of a node's inference server from its agent's `http:` section.
 
-This module does not import the server's libraries, so it works where they are not installed.
+This module does not import httptools, so it works where that is not installed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from fog_agent.shared.http_config import HttpConfig
 from fog_common.errors import ConfigError
 from fog_common.system.credentials import credential_path, read_credential
 
-REQUIRED_PACKAGES: Final = ("starlette", "uvicorn", "httptools")
 MIN_TOKEN_LENGTH: Final = 16
 """The minimum length of a token. It must be hard to guess, because failed attempts are not rate-limited."""
 
@@ -31,8 +30,7 @@ def disabled_reason(config: HttpConfig) -> str | None:
     """Return a message that says why this node has no HTTP server, or None if it can have one."""
     if not config.enabled:
         return "HTTP is off in the agent's configuration"
-    missing = next((name for name in REQUIRED_PACKAGES if find_spec(name) is None), None)
-    return f"{missing} is not installed; for HTTP: pip install 'foglearn[serve]'" if missing else None
+    return None if find_spec("httptools") else "httptools is not installed; for HTTP: pip install 'foglearn[serve]'"
 
 
 def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:

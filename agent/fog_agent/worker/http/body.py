@@ -6,12 +6,9 @@ Each body has a size limit, and all share a memory budget, so that many large re
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import zlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
-
-from starlette.types import Receive
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.request_errors import HttpError
@@ -24,8 +21,6 @@ SMALL_BODY_BYTES: Final = 65_536
 WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
 """The `wbits` argument of zlib for each supported Content-Encoding."""
 INFLATE_CHUNK_BYTES: Final = 262_144
-BODY_COMPLETE_KEY: Final = "arrived"
-"""The key that is set in the `state` of a request's ASGI scope once its full body has arrived."""
 
 
 class BodyBudget:
@@ -50,8 +45,10 @@ class RequestBody:
         self._held_bytes = 0
         self._is_waiting_for_budget = False
 
-    async def read(self, headers: Mapping[bytes, bytes], receive: Receive, is_complete: bool = False) -> bytes:
-        """Read and return the decompressed body.
+    async def read(
+        self, headers: Mapping[bytes, bytes], receive: Callable[[], Awaitable[bytes]], is_complete: bool = False
+    ) -> bytes:
+        """Return the decompressed body, whose parts `receive` gives until it returns b"".
 
         While the budget is used up, reading of a large body pauses, so its client has to wait. `is_complete` says that
         the full body has already arrived, in which case a small one needs no timeout.
@@ -66,19 +63,15 @@ class RequestBody:
         length = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
         self._check_size(length)
         inflater = zlib.decompressobj(WINDOW_BITS[encoding]) if encoding in WINDOW_BITS else None
+        if is_complete and inflater is None and 0 < length <= SMALL_BODY_BYTES:
+            self._add_held_bytes(length)
+            return await receive()
         body = bytearray()
         sent_bytes = 0
-        more_body = True
         max_body_bytes = length if length and inflater is None else self._limit_bytes
-        skips_timeout = is_complete and inflater is None and 0 < length <= SMALL_BODY_BYTES
         try:
-            async with contextlib.nullcontext() if skips_timeout else asyncio.timeout(self._config.client_timeout_s):
-                while more_body:
-                    message = await receive()
-                    if message["type"] != "http.request":
-                        raise HttpError("bad_input", "the connection ended before the body")
-                    chunk = message["body"]
-                    more_body = message["more_body"]
+            async with asyncio.timeout(self._config.client_timeout_s):
+                while chunk := await receive():
                     sent_bytes += len(chunk)
                     self._check_size(sent_bytes)
                     if inflater is None:
@@ -87,9 +80,10 @@ class RequestBody:
                     while inflated := inflater.decompress(chunk, INFLATE_CHUNK_BYTES):
                         await self._append_chunk(body, inflated, max_body_bytes)
                         chunk = inflater.unconsumed_tail
-                    is_truncated = not (more_body or inflater.eof)
-                    if inflater.unused_data or is_truncated:
+                    if inflater.unused_data:
                         raise zlib.error
+            if inflater is not None and not inflater.eof:
+                raise zlib.error
         except TimeoutError:
             if self._is_waiting_for_budget:
                 raise _budget_exhausted_error() from None

@@ -1,194 +1,285 @@
-"""Extends uvicorn's HTTP/1.1 protocol class with limits on headers and pipelining, and with errors in JSON.
+"""One client's HTTP/1.1 connection. httptools parses it, and this module adds the limits on sizes and times.
 
-That class is not part of uvicorn's public API. Importing this module raises ImportError if uvicorn lacks a name that is
-used here.
+No ASGI server stands in between, because it would cost a request more than all of a small model's work (ADR 32).
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 import time
-from collections.abc import Callable
-from http import HTTPStatus
-from typing import Any, Final
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Protocol
+from urllib.parse import unquote
 
-from httptools import HttpParserUpgrade, HttpRequestParser
-from uvicorn.config import Config
-from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
-from uvicorn.server import ServerState
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser, parse_url
 
-from fog_agent.worker.http.body import BODY_COMPLETE_KEY
+from fog_agent.worker.http.response import HttpResponse, error_response
 from fog_agent.worker.request_errors import HttpError
 
 MAX_HEADER_BYTES: Final = 16_384
 MAX_HEADERS: Final = 100
 MAX_READ_BYTES: Final = 65_536
-"""The size of one socket read, a quarter of asyncio's default.
-
-Each connection holds about two such buffers, which the memory budget for bodies does not count.
-"""
+"""The size of one socket read. A connection holds about two, which the memory budget for bodies does not count."""
 MAX_PIPELINED_REQUESTS: Final = 8
 """How many requests on a connection may wait behind the one that is being answered."""
-UVICORN_INTERNALS: Final[dict[type, tuple[str, ...]]] = {
-    HttpToolsProtocol: (
-        *("cycle", "flow", "headers", "parser", "pipeline", "scope", "transport", "url"),
-        *("on_response_complete", "send_400_response", "shutdown"),
-    ),
-    RequestResponseCycle: ("more_body", "response_complete"),
-    FlowControl: ("write_paused",),
-    ServerState: ("connections",),
-}
-"""The attributes and methods of uvicorn's classes that the server relies on."""
 
 
-def _require_attributes(class_: type, names: tuple[str, ...]) -> None:
-    """Raise ImportError unless each name is a member of the class or is used by one of its methods.
+class HttpRequest:
+    """A request whose head has arrived. The names of its `headers` are in lower case."""
 
-    Instance attributes do not exist on the class, so they can be found only in the code of its methods.
+    def __init__(self, method: str, path: str, headers: dict[bytes, bytes], keeps_alive: bool) -> None:
+        self.method = method
+        self.path = path
+        self.headers = headers
+        self.keeps_alive = keeps_alive
+        self.unread = bytearray()
+        """The part of the body that has arrived and is not yet taken."""
+        self.is_complete = False
+        self.is_answered = False
+
+
+class Application(Protocol):
+    def answer(self, request: HttpRequest, connection: HttpConnection) -> Awaitable[None]:
+        """Call `connection.send` once."""
+
+    def count_error(self, reason: str) -> None:
+        """Count a request that the server has rejected."""
+
+
+class HttpConnection(asyncio.BufferedProtocol):
+    """Hands the requests of a connection to the application, one after the other.
+
+    The parser's `on_*` callbacks queue the requests, and `task` answers them. A client that lets the server wait for
+    `timeout_s` is dropped. The wait for a body is not counted here, since the application answers it with an error.
     """
-    members = {name: getattr(class_, name, None) for name in dir(class_)}
-    methods: list[Any] = [member for member in members.values() if hasattr(member, "__code__")]
-    used = {name for method in methods for name in method.__code__.co_names}
-    if missing := sorted(set(names) - used - members.keys()):
-        raise ImportError(f"uvicorn's {class_.__name__} has no {missing[0]}")
 
+    _transport: asyncio.Transport | None = None
+    _wakeup: asyncio.Future[None] | None = None
+    _is_lost = _is_closing = _is_writing_paused = False
+    _header_bytes = 0
+    """The bytes received since the last complete head or chunk of a body, which the parser buffers."""
 
-for _class, _names in UVICORN_INTERNALS.items():
-    _require_attributes(_class, _names)
+    def __init__(
+        self,
+        app: Application,
+        client: socket.socket,
+        tls: ssl.SSLContext | None,
+        timeout_s: float,
+        buffer: memoryview,
+        on_end: Callable[[HttpConnection], None],
+    ) -> None:
+        """Start to serve `client`. All connections of a thread may share one `buffer`. `on_end` may be called twice."""
+        self._app = app
+        self._timeout_s = timeout_s
+        self._buffer = buffer
+        self._on_end = on_end
+        self._loop = asyncio.get_running_loop()
+        self._requests: deque[HttpRequest] = deque()
+        self.waiting_since: float | None = time.monotonic()
+        """Since when it is the client's turn: to finish the handshake, send a request's head, or read a response."""
+        self._timer = self._loop.call_later(timeout_s, self._drop_if_slow)
+        self.task = self._loop.create_task(self._serve(client, tls))
 
+    async def receive(self, request: HttpRequest) -> bytes:
+        """Return the next part of the body, or b"" at its end. Raise HttpError if the connection ends first."""
+        while not (request.unread or request.is_complete):
+            if self._is_lost:
+                raise HttpError("bad_input", "the connection ended before the body")
+            if request.headers.pop(b"expect", b"").lower() == b"100-continue":
+                self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            await self._read_more()
+        chunk = bytes(request.unread)
+        request.unread.clear()
+        return chunk
 
-def closing_response(error: HttpError) -> bytes:
-    """Return the raw bytes of an error response that closes the connection."""
-    head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(error.body)
-    return f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n".encode() + head + error.body
+    async def send(self, request: HttpRequest, response: HttpResponse) -> None:
+        """Write the response, and wait until the client has read nearly all of it."""
+        request.is_answered = True
+        request.keeps_alive &= not self._is_closing
+        body = b"" if request.method == "HEAD" else response.body
+        self._write(response.head(request.keeps_alive) + body[:MAX_READ_BYTES])
+        if len(body) > MAX_READ_BYTES:
+            self._write(memoryview(body)[MAX_READ_BYTES:])
+        self.waiting_since = time.monotonic()
+        while self._is_writing_paused and not self._is_lost:
+            await self._next_event()
+        self.waiting_since = time.monotonic()
 
+    def shut_down(self) -> None:
+        """End the connection after the current request."""
+        self._is_closing = True
+        self._wake()
 
-class _Parser(HttpRequestParser):
-    """A request parser that keeps the bytes after an `Upgrade` request, which httptools treats as another protocol."""
-
-    bytes_after_upgrade = b""
-
-    def __init__(self, connection: HttpConnection) -> None:
-        super().__init__(connection)
-        if hasattr(self, "set_dangerous_leniencies"):
-            # uvicorn sets this too, so that a request with `Connection: close` is answered even if data follows it.
-            self.set_dangerous_leniencies(lenient_data_after_close=True)
-
-    def feed_data(self, data: bytes) -> None:  # type: ignore[override]
+    async def _serve(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
+        self._parser = _request_parser(self)
         try:
-            super().feed_data(data)
-        except HttpParserUpgrade as upgrade:
-            self.bytes_after_upgrade = data[upgrade.args[0] :]
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            transport, _ = await self._loop.connect_accepted_socket(lambda: self, client, ssl=tls)
+            while not self._is_closing:
+                if not self._requests:
+                    await self._read_more()
+                    continue
+                request, self.waiting_since = self._requests[0], None
+                await self._app.answer(request, self)
+                # Closing with unread bytes would reset the connection, and the client would lose the response.
+                while not (request.is_complete or self._is_closing):
+                    await self._read_more()
+                self._is_closing |= not self._requests.popleft().keeps_alive
+            if not transport.is_closing():
+                transport.close()
+            while not self._is_lost:
+                await self._next_event()
+        except OSError:
+            pass  # the handshake failed
+        finally:
+            self._timer.cancel()
+            self._on_end(self)
+            if self._transport is not None and not self._is_lost:
+                self._transport.abort()
+            del self._parser  # it refers to this object
 
-
-class HttpConnection(HttpToolsProtocol):
-    """One client's connection. It ignores offers to upgrade to another protocol."""
-
-    def __init__(self, config: Config, state: ServerState, on_error: Callable[[str], None]) -> None:
-        """`on_error` is called with the reason of each request that is rejected before the application sees it."""
-        super().__init__(config, state, {})
-        self.lost = asyncio.Event()
-        self.waiting_since = time.monotonic()
-        """When the current wait for the client began. It is valid only while `is_waiting_for_client`."""
-        self._on_error = on_error
-        self._header_bytes = 0
-        """The bytes received since the last complete header block or body chunk, which the parser buffers."""
-        self._error: HttpError | None = None
-        self.parser: _Parser = _Parser(self)
-        self._head_to_reparse = b""
-        """The request line and headers of an `Upgrade` request, without that header.
-
-        They are parsed a second time, so that the request's body is read as usual.
-        """
-
-    @property
-    def is_waiting_for_client(self) -> bool:
-        """Whether it is the client's turn: to finish the handshake, send a request's headers, or read a response."""
-        # `cycle` is uvicorn's state of the newest request and its response.
-        return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        if hasattr(transport, "max_size"):
-            transport.max_size = MAX_READ_BYTES  # asyncio's undocumented size of one read
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        if hasattr(self, "_unset_keepalive_if_required"):
-            # After a reset, the keep-alive timer would hold on to the connection's buffers until it fires.
-            self._unset_keepalive_if_required()
-        self.lost.set()
-
-    def pause_writing(self) -> None:
-        self.waiting_since = time.monotonic()
-        super().pause_writing()
-
-    def data_received(self, data: bytes | memoryview) -> None:
-        self._header_bytes += len(data)
-        super().data_received(data)
-        while self._head_to_reparse:
-            data = self._head_to_reparse + self.parser.bytes_after_upgrade
-            self._head_to_reparse = b""
-            self.parser = _Parser(self)
-            super().data_received(data)
-        if self._header_bytes > MAX_HEADER_BYTES or len(self.headers or ()) > MAX_HEADERS:
-            self._close_with_error(_headers_too_large_error())
-
-    def on_headers_complete(self) -> None:
-        # `_header_bytes` counts whole socket reads, which may include a body, so the exact size is checked as well.
-        is_too_long = (
-            self._header_bytes > MAX_HEADER_BYTES
-            and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
-        )
-        if is_too_long or len(self.headers) > MAX_HEADERS:
-            self._error = _headers_too_large_error()
-        elif len(self.pipeline) >= MAX_PIPELINED_REQUESTS:
-            self._error = HttpError(
-                "queue_full", f"more than {MAX_PIPELINED_REQUESTS} requests wait on this connection"
-            )
-        if self._error is not None:
-            raise self._error  # the parser stops, and uvicorn calls send_400_response
-        self._header_bytes = 0
-        if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
-            request_line = b"%b %b HTTP/%b" % (
-                self.parser.get_method(),
-                self.url,
-                self.parser.get_http_version().encode(),
-            )
-            header_lines = [b"%b: %b" % (name, value) for name, value in self.headers if name != b"upgrade"]
-            self._head_to_reparse = b"\r\n".join([request_line, *header_lines, b"\r\n"])
+    def _drop_if_slow(self) -> None:
+        """This timer is not moved for each request, which would cost more than to let it fire early."""
+        waited_s = 0.0 if self.waiting_since is None else time.monotonic() - self.waiting_since
+        if waited_s >= self._timeout_s:
+            self.task.cancel()
         else:
-            super().on_headers_complete()
+            self._timer = self._loop.call_later(self._timeout_s - waited_s, self._drop_if_slow)
 
-    def on_body(self, body: bytes) -> None:
-        self._header_bytes = 0
-        super().on_body(body)
+    def _read_more(self) -> asyncio.Future[None]:
+        assert self._transport is not None
+        self._transport.resume_reading()
+        return self._next_event()
 
-    def on_message_complete(self) -> None:
-        if not self._head_to_reparse:
-            self.scope["state"][BODY_COMPLETE_KEY] = True
-            super().on_message_complete()
+    def _next_event(self) -> asyncio.Future[None]:
+        self._wakeup = self._loop.create_future()
+        return self._wakeup
 
-    def on_response_complete(self) -> None:
-        self.waiting_since = time.monotonic()
-        super().on_response_complete()
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
-    def send_400_response(self, msg: str) -> None:
-        self._close_with_error(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
+    def _write(self, data: bytes | memoryview) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
     def _close_with_error(self, error: HttpError) -> None:
         """Close the connection. Send the error first, unless the client would mistake it for an earlier response."""
-        if self.transport.is_closing():
+        assert self._transport is not None
+        self._app.count_error(error.reason)
+        unanswered = [request for request in self._requests if not request.is_answered]
+        if not any(request.is_complete for request in unanswered):
+            self._write(closing_response(error))
+            for request in unanswered:
+                request.is_answered = True
+        self._transport.close()
+
+    # -- called by the transport -----------------------------------------------------------
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_lost = True
+        self._on_end(self)
+        self.shut_down()
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        self._wake()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        assert self._transport is not None
+        if self._transport.is_closing():
             return
-        cycle = self.cycle
-        all_answered = cycle is None or cycle.response_complete
-        is_receiving_body = not all_answered and cycle.more_body and not self.pipeline
-        if not is_receiving_body:  # otherwise the application already has the request, and records its failure
-            self._on_error(error.reason)
-        if all_answered or is_receiving_body:
-            self.transport.write(closing_response(error))
-        self.transport.close()
+        self._header_bytes += nbytes
+        try:
+            self._parse(self._buffer[:nbytes])
+        except HttpError as error:
+            self._close_with_error(error)
+        else:
+            if len(self._requests) > 1 or (self._requests and len(self._requests[0].unread) > MAX_READ_BYTES):
+                self._transport.pause_reading()
+        self._wake()
+
+    def _parse(self, data: bytes | memoryview) -> None:
+        while data:
+            try:
+                self._parser.feed_data(data)
+                break
+            except HttpParserError as error:
+                invalid = HttpError("bad_input", "the request is not valid HTTP/1.1")
+                raise error.__context__ if isinstance(error.__context__, HttpError) else invalid from None
+            except HttpParserUpgrade as upgrade:
+                # The parser takes what follows such a head for another protocol, so it gets the head without the offer.
+                version = self._parser.get_http_version().encode()
+                lines = [b"%b %b HTTP/%b" % (self._parser.get_method(), self._url, version)]
+                lines += [b"%b: %b" % header for header in self._headers if header[0] != b"upgrade"]
+                data = b"\r\n".join([*lines, b"", data[upgrade.args[0] :]])
+                self._parser = _request_parser(self)
+        if self._header_bytes > MAX_HEADER_BYTES:
+            raise _headers_too_large_error()
+
+    # -- called by the parser --------------------------------------------------------------
+
+    def on_message_begin(self) -> None:
+        self._url = b""
+        self._headers: list[tuple[bytes, bytes]] = []
+
+    def on_url(self, url: bytes) -> None:
+        self._url += url
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers.append((name.lower(), value.rstrip()))
+        if len(self._headers) > MAX_HEADERS:
+            raise _headers_too_large_error()
+
+    def on_headers_complete(self) -> None:
+        # `_header_bytes` counts whole socket reads, which may include a body, so the exact size is checked as well.
+        if (
+            self._header_bytes > MAX_HEADER_BYTES
+            and len(self._url) + sum(len(name) + len(value) for name, value in self._headers) > MAX_HEADER_BYTES
+        ):
+            raise _headers_too_large_error()
+        if len(self._requests) > MAX_PIPELINED_REQUESTS:
+            raise HttpError("queue_full", f"more than {MAX_PIPELINED_REQUESTS} requests wait on this connection")
+        self._header_bytes = 0
+        parser = self._parser
+        if (method := parser.get_method().decode()) == "CONNECT":
+            raise HttpError("unsupported", "this server is no proxy", 405)
+        if not parser.should_upgrade():
+            path = unquote(parse_url(self._url).path.decode("ascii"))
+            keeps_alive = parser.should_keep_alive() and parser.get_http_version() == "1.1"
+            self._requests.append(HttpRequest(method, path, dict(self._headers), keeps_alive))
+
+    def on_body(self, body: bytes) -> None:
+        self._header_bytes = 0
+        if not self._requests[-1].is_answered:
+            self._requests[-1].unread += body
+
+    def on_message_complete(self) -> None:
+        if not self._parser.should_upgrade():
+            self._requests[-1].is_complete = True
+
+
+def closing_response(error: HttpError) -> bytes:
+    return error_response(error).head(keeps_alive=False) + error.body
+
+
+def _request_parser(connection: HttpConnection) -> HttpRequestParser:
+    parser = HttpRequestParser(connection)
+    # A request with `Connection: close` is answered even if data follows it.
+    parser.set_dangerous_leniencies(lenient_data_after_close=True)
+    return parser
 
 
 def _headers_too_large_error() -> HttpError:

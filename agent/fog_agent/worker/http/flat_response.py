@@ -12,12 +12,10 @@ from msgspec.structs import replace
 
 from fog_agent.worker.http.json_tensors import json_bytes
 from fog_agent.worker.http.request import MemoryCheck, ParsedRequest
-from fog_agent.worker.http.response import COLUMN_ORDER_PARAMETER, RESPONSE_COPIES, WARNING_PARAMETER
+from fog_agent.worker.http.response import RESPONSE_COPIES, answer_notes, class_name_bytes
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.requests.served_columns import describe_column_order
 from fog_learning.serving.inference.flat_answers import flat_answers
-from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensors
 
 VALUE_BYTES: Final = 40
@@ -67,18 +65,12 @@ def encode_flat_answer(
         "version": answer.version,
     }
     response |= {"answers": answers} if request.is_list or len(answers) != 1 else answers[0]
-    if signature.features and not request.has_named_columns:
-        response[COLUMN_ORDER_PARAMETER] = describe_column_order(signature)
-    if answer.warnings and (texts := warning_texts(answer.warnings)):
-        response[WARNING_PARAMETER] = "\n".join(texts)
-    return msgspec.json.encode(response)
+    return msgspec.json.encode(response | answer_notes(signature, request, answer))
 
 
 def _needed_bytes(signature: Signature, outputs: InferTensors, rows: int) -> int:
     """Return about how much memory the answer takes at most, as Python objects and as JSON."""
-    # A single row cannot matter, and need not wait for a pass over thousands of names.
-    longest_class = max((len(name.encode()) for name in signature.classes), default=0) if rows > 1 else 0
-    needed_bytes = rows * (FIELD_BYTES + RESPONSE_COPIES * longest_class)
+    needed_bytes = rows * FIELD_BYTES + RESPONSE_COPIES * class_name_bytes(signature, rows)
     for tensor in outputs:
         lists = sum(accumulate(tensor.shape[:-1], mul))
         needed_bytes += prod(tensor.shape) * VALUE_BYTES + lists * LIST_BYTES + rows * FIELD_BYTES

@@ -1,6 +1,5 @@
 """Serves the web page on which a person labels captured rows, and renders the rows for it.
 
-A captured row is one sample of an inference request that the node has stored, so that the model can be retrained on it.
 The page does not show the model's prediction, which would bias that person.
 """
 
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import numpy as np
 
+from fog_agent.worker.http.response import HttpResponse
 from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import FogError
 from fog_common.wire.data.media import DeclaredImage, SoundInput
@@ -28,8 +28,6 @@ from fog_learning.serving.inference.media import unscaled_pixels
 from fog_learning.serving.inference.messages import InferTensors
 
 if TYPE_CHECKING:
-    from starlette.responses import Response
-
     from fog_agent.shared.capture_store import CaptureStore
 
 MAX_SHOWN_VALUES: Final = 1000
@@ -37,10 +35,8 @@ MAX_SHOWN_VALUES: Final = 1000
 MAX_SHOWN_CURVES: Final = 16
 
 
-def label_page() -> Response:
+def label_page() -> HttpResponse:
     """Return the page, with a content security policy that allows only its own inline script and style."""
-    from starlette.responses import Response  # a node without an HTTP server renders rows too
-
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
     csp_rules = [
         "default-src 'none'",
@@ -54,7 +50,9 @@ def label_page() -> Response:
         digest = base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()
         csp_rules.append(f"{tag}-src 'sha256-{digest}'")
     csp_rules.append("require-trusted-types-for 'script'")
-    return Response(text, headers={"content-security-policy": "; ".join(csp_rules)}, media_type="text/html")
+    return HttpResponse(
+        text.encode(), 200, {"content-security-policy": "; ".join(csp_rules)}, "text/html; charset=utf-8"
+    )
 
 
 def next_example(store: CaptureStore, body: bytes) -> bytes:

@@ -1,15 +1,15 @@
-"""Builds response bodies in the Open Inference Protocol: a model's metadata, and its answers.
+"""Builds HTTP responses, and their bodies in the Open Inference Protocol: a model's metadata, and its answers.
 
-A model's Signature describes its inputs and outputs. A classifier gets an extra output, "class", with the class name of
-each row (sample). It is an output because every client can read those, and because the protocol's parameters cannot
-hold lists. `request.py` lists the specifications.
+A classifier gets an extra output, "class", with the class name of each row. It is an output because every client can
+read those, and because the protocol's parameters cannot hold lists. `request.py` lists the specifications.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from math import prod
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,14 +25,31 @@ from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pa
 from fog_learning.serving.inference.photo_answers import PHOTO_OUTPUTS
 
 CLASS_OUTPUT: Final = "class"
-COLUMN_ORDER_PARAMETER: Final = "column_order"
-"""The response parameter that tells a client that sent unnamed values which column order was assumed."""
-WARNING_PARAMETER: Final = "warning"
-"""The response parameter with the signs that the model has misread the request, one on each line."""
 RESPONSE_COPIES: Final = 4
 """The copies of a response while it is encoded and sent."""
 CLASS_ROW_BYTES: Final = 40
 """The Python objects for one row of CLASS_OUTPUT."""
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
+
+
+class HttpResponse(NamedTuple):
+    body: bytes
+    status: int = 200
+    headers: Mapping[str, object] = {}
+    media_type: str = "application/json"
+
+    def head(self, keeps_alive: bool) -> bytes:
+        lines = [f"{name}: {value}\r\n" for name, value in self.headers.items()]
+        if not keeps_alive:
+            lines.append("connection: close\r\n")
+        return (
+            f"HTTP/1.1 {self.status} {_PHRASES[self.status]}\r\ncontent-length: {len(self.body)}\r\n"
+            f"content-type: {self.media_type}\r\n{''.join(lines)}\r\n"
+        ).encode()
+
+
+def error_response(error: HttpError) -> HttpResponse:
+    return HttpResponse(error.body, error.status, error.headers or {})
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
@@ -71,15 +88,14 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
     if request.flat:
         return ()
     for spec in answer_specs(request.inputs, signature):
-        if spec.datatype == "FP16" and _is_requested_as_json(request, spec.name):
+        is_binary = request.outputs.get(spec.name, True) if request.outputs else request.binary
+        if spec.datatype == "FP16" and not is_binary:
             raise HttpError(
                 "bad_input",
                 f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output",
             )
     if CLASS_OUTPUT in request.outputs and _has_class_output(signature):
-        # `signature.label` is set if the model outputs each row's class itself. Otherwise the best score decides.
-        source = signature.label.output if signature.label else signature.outputs[0].name
-        names = [source if name == CLASS_OUTPUT else name for name in request.outputs]
+        names = [_class_source(signature) if name == CLASS_OUTPUT else name for name in request.outputs]
         return tuple(dict.fromkeys(names))
     return tuple(request.outputs)
 
@@ -112,12 +128,11 @@ def encode_answer(
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
         else:  # the extra output CLASS_OUTPUT
+            source = tensors[_class_source(signature)]
             if label := signature.label:
-                # `to_json` gives JSON text in a msgspec.Raw. Encoding and decoding that turns it into a list.
-                label_values = msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output])))
-                class_names = label.class_names(label_values, signature.classes)
+                class_names = label.class_names(msgspec.json.decode(to_json(source)), signature.classes)
             else:
-                class_names = [signature.classes[column] for column in argmax(tensors[signature.outputs[0].name])]
+                class_names = [signature.classes[column] for column in argmax(source)]
             output = {"name": name, "datatype": "BYTES", "shape": [len(class_names)]}
             data = pack_texts(class_names) if binary else class_names
         if binary:
@@ -132,14 +147,29 @@ def encode_answer(
         "id": request.id,
         "outputs": outputs,
     }
-    parameters = dict(request.parameters)
-    if signature.features and not request.has_named_columns:
-        parameters[COLUMN_ORDER_PARAMETER] = describe_column_order(signature)
-    if answer.warnings and (texts := warning_texts(answer.warnings)):
-        parameters[WARNING_PARAMETER] = "\n".join(texts)
-    if parameters:
+    if parameters := request.parameters | answer_notes(signature, request, answer):
         response["parameters"] = parameters
     return msgspec.json.encode(response), binary_parts
+
+
+def answer_notes(signature: Signature, request: ParsedRequest, answer: InferAnswer) -> dict[str, str]:
+    """Return the column order that was assumed for unnamed values, and the signs that the model has misread them."""
+    notes = {}
+    if signature.features and not request.has_named_columns:
+        notes["column_order"] = describe_column_order(signature)
+    if answer.warnings and (texts := warning_texts(answer.warnings)):
+        notes["warning"] = "\n".join(texts)
+    return notes
+
+
+def class_name_bytes(signature: Signature, rows: int) -> int:
+    """Return the most bytes that the rows' class names take. A single row need not wait for a pass over the names."""
+    return rows * max((len(name.encode()) for name in signature.classes), default=0) if rows > 1 else 0
+
+
+def _class_source(signature: Signature) -> str:
+    """Return the output that gives the class: the model's own label if it has one, and otherwise its scores."""
+    return signature.label.output if signature.label else signature.outputs[0].name
 
 
 def _response_bytes(signature: Signature, tensors: dict[str, InferTensor], requested_outputs: dict[str, bool]) -> int:
@@ -149,18 +179,9 @@ def _response_bytes(signature: Signature, tensors: dict[str, InferTensor], reque
         if (tensor := tensors.get(name)) is not None:
             size_bytes += len(tensor.data) if binary else json_bytes(tensor)
         else:  # the extra output CLASS_OUTPUT
-            source = tensors[signature.label.output if signature.label else signature.outputs[0].name]
-            rows = prod(source.shape[:1])
-            # A single row cannot matter, and need not wait for a pass over thousands of names.
-            longest_name = max(len(name.encode()) for name in signature.classes) if rows > 1 else 0
-            size_bytes += rows * (CLASS_ROW_BYTES + longest_name)
+            rows = prod(tensors[_class_source(signature)].shape[:1])
+            size_bytes += rows * CLASS_ROW_BYTES + class_name_bytes(signature, rows)
     return size_bytes
-
-
-def _is_requested_as_json(request: ParsedRequest, output_name: str) -> bool:
-    if not request.outputs:
-        return not request.binary
-    return output_name in request.outputs and not request.outputs[output_name]
 
 
 def _has_class_output(signature: Signature) -> bool:

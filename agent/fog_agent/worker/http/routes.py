@@ -1,9 +1,8 @@
-"""The HTTP endpoints of a node that serves a model, as an ASGI application.
+"""The HTTP endpoints of a node that serves a model.
 
-They implement the Open Inference Protocol, version 2. Requests are handed to the worker, the process that runs the job
-on this node. Its serving task queues, batches and computes them. Two additions support retraining: clients can post
-feedback, the true labels of earlier requests, and a person can label stored requests on the page `/label`. The worker's
-`monitor` stores both kinds of labels.
+They implement the Open Inference Protocol, version 2, and hand the requests to the worker's serving task, which queues,
+batches and computes them. Two additions support retraining: clients can post feedback, the true labels of earlier
+requests, and a person can label stored requests on the page `/label`. The worker's `monitor` stores both.
 """
 
 from __future__ import annotations
@@ -17,22 +16,21 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
-from starlette.responses import Response
-from starlette.routing import compile_path
-from starlette.types import Receive, Scope, Send
 
 from fog_agent.shared.captured_rows import short_id
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import bearer_token
-from fog_agent.worker.http.body import BODY_COMPLETE_KEY, SMALL_BODY_BYTES, BodyBudget, RequestBody, require_memory
+from fog_agent.worker.http.body import BodyBudget, RequestBody, require_memory
+from fog_agent.worker.http.connection import HttpConnection, HttpRequest
 from fog_agent.worker.http.flat_response import AnswerOrigin, ask_for_flat_answer, encode_flat_answer, row_count
 from fog_agent.worker.http.label_page import label_page, next_example
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
-from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
+from fog_agent.worker.http.response import HttpResponse, encode_answer, error_response, model_metadata, needed_outputs
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.timestamps import iso_now
@@ -46,22 +44,19 @@ from fog_learning.serving.inference.messages import InferRefusal, InferReply, In
 
 log = logging.getLogger(__name__)
 
+_MODEL: Final = "/v2/models/(?P<model>[^/]+)"
+_VERSION: Final = f"{_MODEL}(/versions/(?P<version>[^/]+))?"
 ENDPOINTS: Final = {
-    "/v2/models/{model}/infer": "infer",
-    "/v2/models/{model}/versions/{version}/infer": "infer",
-    "/v2/models/{model}/infer/flat": "infer",
-    "/v2/models/{model}/versions/{version}/infer/flat": "infer",
-    "/v2/models/{model}/ready": "model_ready",
-    "/v2/models/{model}/versions/{version}/ready": "model_ready",
-    "/v2/models/{model}": "model",
-    "/v2/models/{model}/versions/{version}": "model",
-    "/v2/health/live": "live",
-    "/v2/health/ready": "ready",
-    "/v2": "server",
-    "/v2/models/{model}/feedback": "feedback",
-    "/label": "label_page",
-    "/label/next": "label_next",
-    "/label/feedback": "label_feedback",
+    "infer": re.compile(f"{_VERSION}/infer(?P<flat>/flat)?"),
+    "model_ready": re.compile(f"{_VERSION}/ready"),
+    "model": re.compile(_VERSION),
+    "live": re.compile("/v2/health/live"),
+    "ready": re.compile("/v2/health/ready"),
+    "server": re.compile("/v2"),
+    "feedback": re.compile(f"{_MODEL}/feedback"),
+    "label_page": re.compile("/label"),
+    "label_next": re.compile("/label/next"),
+    "label_feedback": re.compile("/label/feedback"),
 }
 PUBLIC_ENDPOINTS: Final = ("live", "ready", "label_page")
 LABEL_PAGE_ENDPOINTS: Final = ("label_page", "label_next", "label_feedback")
@@ -75,15 +70,12 @@ MEDIA_TYPES: Final = (
     b"text/plain",
 )
 """The accepted content types of a request. curl and fetch() send one of the last two by default."""
-JSON_MEDIA_TYPE: Final = "application/json"
-
-_ROUTES: Final = [(compile_path(path)[0], endpoint) for path, endpoint in ENDPOINTS.items()]
 _LOCALHOST_OR_IP: Final = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
 _JSON_LENGTH_KEY: Final = JSON_LENGTH_HEADER.lower().encode()
 
 
 class InferenceApp:
-    """The ASGI application: it checks access, parses requests and hands them to the worker.
+    """Checks access, parses requests and hands them to the worker.
 
     It runs on the thread of one server. Other threads may only copy `counters`.
     """
@@ -108,44 +100,41 @@ class InferenceApp:
     def count_error(self, reason: str) -> None:
         count_request(self.counters, reason)
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def answer(self, request: HttpRequest, connection: HttpConnection) -> None:
         started_at = time.perf_counter()
         body = RequestBody(self._budget)
-        endpoint, path_params = _match_route(scope["path"])
+        read_body = partial(body.read, request.headers, partial(connection.receive, request), request.is_complete)
+        endpoint, path_params = _match_route(request.path)
         task_s: float | None = None
         try:
-            headers = dict(scope["headers"])
-            self._check_access(endpoint, scope["method"], headers)
-            if endpoint == "infer":
-                # The server sets this key once the whole body has arrived.
-                is_complete = BODY_COMPLETE_KEY in scope.get("state", ())
-                is_flat = scope["path"].removesuffix("/").endswith("/infer/flat")
-                response, task_s = await self._infer(path_params, headers, body, receive, is_complete, is_flat)
-            elif endpoint == "label_page":
-                response = label_page()
-            elif endpoint in POST_ENDPOINTS:
-                response = await self._handle_labels(endpoint, path_params, await body.read(headers, receive))
-            else:
-                response = self._metadata_response(endpoint, path_params)
-        except Exception as error:
-            http_error = error if isinstance(error, HttpError) else self._log_internal_error(error)
-            # "Not ready" is a normal answer to a readiness probe, so it is not counted as an error there.
-            is_metadata_request = endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
-            if endpoint == "infer" or (is_metadata_request and http_error.reason != "not_ready"):
-                self.count_error(http_error.reason)
-            response = _error_response(http_error)
-            del http_error  # its traceback holds the body
-        try:
-            is_large = len(response.body) > SMALL_BODY_BYTES
-            await send({"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers})
-            await send({"type": "http.response.body", "body": response.body, "more_body": is_large})
-            if is_large:
-                # Sending an empty last part waits for the client to read. Until then, the body stays in the budget.
-                await send({"type": "http.response.body"})
+            try:
+                self._check_access(endpoint, request.method, request.headers)
+                if endpoint == "infer":
+                    response, task_s = await self._infer(path_params, request.headers, read_body)
+                    body.release()  # in the memory budget, the response takes the place of the request
+                    body.reserve(len(response.body))
+                elif endpoint == "label_page":
+                    response = label_page()
+                elif endpoint in POST_ENDPOINTS:
+                    response = await self._handle_labels(endpoint, path_params, await read_body())
+                else:
+                    response = self._metadata_response(endpoint, path_params)
+            except Exception as error:
+                response, task_s = self._refuse(endpoint, request, error), None
+            await connection.send(request, response)
         finally:
             body.release()
         if task_s is not None:
             observe_latency(self.counters, "network", time.perf_counter() - started_at - task_s)
+
+    def _refuse(self, endpoint: str, request: HttpRequest, error: Exception) -> HttpResponse:
+        if not isinstance(error, HttpError):
+            error = self._log_internal_error(error)
+        # "Not ready" is a normal answer to a readiness probe, so it is not counted as an error there.
+        is_metadata_request = endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
+        if not request.is_answered and (endpoint == "infer" or (is_metadata_request and error.reason != "not_ready")):
+            self.count_error(error.reason)
+        return error_response(error)
 
     def _check_access(self, endpoint: str, method: str, headers: Mapping[bytes, bytes]) -> None:
         expected_token = self._label_token if endpoint in LABEL_PAGE_ENDPOINTS else self._token
@@ -185,7 +174,7 @@ class InferenceApp:
                 "unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)}
             )
 
-    def _metadata_response(self, endpoint: str, path_params: Mapping[str, str]) -> Response:
+    def _metadata_response(self, endpoint: str, path_params: Mapping[str, str]) -> HttpResponse:
         served_versions = self._worker.served_versions
         content: object
         match endpoint:
@@ -199,18 +188,12 @@ class InferenceApp:
             case _:
                 _resolve_version(served_versions, path_params)
                 content = {"name": served_versions.model, "ready": True} if path_params else {"ready": True}
-        return Response(msgspec.json.encode(content), media_type=JSON_MEDIA_TYPE)
+        return HttpResponse(msgspec.json.encode(content))
 
     async def _infer(
-        self,
-        path_params: Mapping[str, str],
-        headers: Mapping[bytes, bytes],
-        body: RequestBody,
-        receive: Receive,
-        is_complete: bool,
-        is_flat: bool,
-    ) -> tuple[Response, float | None]:
-        """Answer an inference request. `is_flat` says that its path asks for the flat form of events.
+        self, path_params: Mapping[str, str], headers: Mapping[bytes, bytes], read_body: Callable[[], Awaitable[bytes]]
+    ) -> tuple[HttpResponse, float | None]:
+        """Answer an inference request.
 
         Return the response and the seconds that the task spent queueing and computing. The seconds are None if the task
         refused the request, in which case it has also counted it.
@@ -226,7 +209,7 @@ class InferenceApp:
             raise HttpError(
                 "unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}"
             )
-        content = await body.read(headers, receive, is_complete)
+        content = await read_body()
         served_versions = self._worker.served_versions
         # Resolve the version again, because the loaded ones may have changed while the body was being read.
         version_number, signature = _resolve_version(served_versions, path_params)
@@ -234,7 +217,7 @@ class InferenceApp:
             content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature, require_memory
         )
         del content
-        if is_flat:
+        if "flat" in path_params:
             parsed = ask_for_flat_answer(parsed)
         reply = await self._submit(
             InferRequest(
@@ -242,7 +225,7 @@ class InferenceApp:
             )
         )
         if isinstance(reply, InferRefusal):
-            return _error_response(HttpError(reply.reason, reply.detail)), None
+            return error_response(HttpError(reply.reason, reply.detail)), None
         # The version that answered may have been loaded only while the request was waiting.
         if reply.version in served_versions.signatures:
             signature = served_versions.signatures[reply.version]
@@ -256,19 +239,13 @@ class InferenceApp:
             text, binary_parts = encode_answer(
                 served_versions.model, signature, parsed, reply, _argmax_rows, require_memory
             )
+        response = HttpResponse(text)
         if binary_parts:
-            response = Response(
-                b"".join([text, *binary_parts]),
-                headers={JSON_LENGTH_HEADER: str(len(text))},
-                media_type="application/octet-stream",
-            )
-        else:
-            response = Response(text, media_type=JSON_MEDIA_TYPE)
-        body.release()  # in the memory budget, the response takes the place of the request
-        body.reserve(len(response.body))
+            content = b"".join([text, *binary_parts])
+            response = HttpResponse(content, 200, {JSON_LENGTH_HEADER.lower(): len(text)}, "application/octet-stream")
         return response, reply.queue_s + reply.compute_s
 
-    async def _handle_labels(self, endpoint: str, path_params: Mapping[str, str], content: bytes) -> Response:
+    async def _handle_labels(self, endpoint: str, path_params: Mapping[str, str], content: bytes) -> HttpResponse:
         _resolve_version(self._worker.served_versions, path_params)
         monitor = self._worker.monitor
         assert monitor is not None
@@ -277,7 +254,7 @@ class InferenceApp:
             reply = await asyncio.to_thread(next_example, monitor.require_store(), content)
         else:
             status, reply = await asyncio.wrap_future(monitor.submit_feedback(content))
-        return Response(reply, status, {"cache-control": "no-store"}, JSON_MEDIA_TYPE)
+        return HttpResponse(reply, status, {"cache-control": "no-store"})
 
     def _submit(self, request: InferRequest) -> asyncio.Future[InferReply]:
         """Hand a request to the worker, and return a future for its reply, which may come from any thread."""
@@ -321,14 +298,14 @@ class InferenceApp:
 
 def _match_route(path: str) -> tuple[str, dict[str, str]]:
     """Return the endpoint for a path and the path's parameters. The endpoint is "" if the path is unknown."""
-    for pattern, endpoint in _ROUTES:
+    for endpoint, pattern in ENDPOINTS.items():
         if match := pattern.fullmatch(path.removesuffix("/")):
-            return endpoint, match.groupdict()
+            return endpoint, {name: value for name, value in match.groupdict().items() if value}
     return "", {}
 
 
 def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, str]) -> tuple[int, Signature]:
-    """Return the version that the path names, or 0 for the default version, and its signature (inputs and outputs).
+    """Return the version that the path names, or 0 for the default version, and its signature.
 
     Names from the path are only compared, and never used to open a file. Raise HttpError if the model or version is
     unknown (404), or if no model is loaded (503).
@@ -352,10 +329,6 @@ def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, 
             f"only {', '.join(loaded)}",
         )
     return loaded[path_params["version"]]
-
-
-def _error_response(error: HttpError) -> Response:
-    return Response(error.body, error.status, error.headers, JSON_MEDIA_TYPE)
 
 
 def _argmax_rows(scores: InferTensor) -> list[int]:

@@ -48,7 +48,7 @@ class HttpFrontend:
             from fog_agent.worker.http.server import HttpServer
 
             app = InferenceApp(self._worker, self._config, self._node)
-            self._server = HttpServer(app, self._config, app.count_error)
+            self._server = HttpServer(app, self._config)
         except (ConfigError, ImportError) as error:
             reason = printable(str(error), 900)  # one line of at most 900 characters
             if reason != self._no_server_reason:

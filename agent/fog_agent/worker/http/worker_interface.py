@@ -1,4 +1,4 @@
-"""The interface through which the HTTP server uses the worker, the process that serves a model on this node."""
+"""The interface through which the HTTP server uses the worker."""
 
 from __future__ import annotations
 

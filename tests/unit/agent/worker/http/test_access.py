@@ -141,9 +141,9 @@ def test_a_port_in_use_is_named_and_taken_when_it_is_free():
         )
 
 
-def test_a_node_without_starlette_reports_why_it_has_no_url(monkeypatch):
-    monkeypatch.setitem(sys.modules, "starlette", None)
+def test_a_node_without_httptools_reports_why_it_has_no_url(monkeypatch):
+    monkeypatch.setitem(sys.modules, "httptools", None)
     frontend = HttpFrontend(EchoWorker(), HttpConfig())
     frontend.open()
-    assert "starlette is not installed" in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
+    assert "httptools is not installed" in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
     assert "over the broker only" in check._check_http(agent(""))

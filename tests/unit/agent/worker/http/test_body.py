@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.body import BUDGET_IN_MAX_BODIES, BodyBudget, RequestBody
@@ -15,13 +14,13 @@ def test_a_client_that_stalls_holds_up_no_burst_of_large_requests():
     budget, peak_bytes = BodyBudget(HttpConfig(client_timeout_s=600)), 0
 
     async def request(chunks: int, sent: int) -> None:
-        body, numbers = RequestBody(budget), iter(range(1, chunks + 1))
+        body, numbers = RequestBody(budget), iter(range(1, chunks + 2))
 
-        async def receive() -> dict[str, Any]:
+        async def receive() -> bytes:
             nonlocal peak_bytes
             number, peak_bytes = next(numbers), max(peak_bytes, budget.held_bytes)
-            await (asyncio.sleep(0) if number <= sent else asyncio.Event().wait())
-            return {"type": "http.request", "body": CHUNK, "more_body": number < chunks}
+            await (asyncio.sleep(0) if number <= sent or sent == chunks else asyncio.Event().wait())
+            return CHUNK if number <= chunks else b""
 
         try:
             await body.read({b"content-length": b"%d" % (chunks * len(CHUNK))}, receive)
