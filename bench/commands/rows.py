@@ -48,7 +48,9 @@ def _docs(site: Site, _: int) -> Costs:
 
 def _stats(site: Site, rows: int) -> Costs:
     file = site.input(write_table, rows)
-    return site.run(*FOGCTL, "data", "stats", file), site.run(*PLAIN, "stats", file)
+    with site.node_with_dataset("parts", file):
+        ours = site.run_on_fleet(*FOGCTL, "data", "stats", "parts", *site.broker_options)
+    return ours, site.run(*PLAIN, "stats", file)
 
 
 def _train_table(site: Site, rows: int) -> Costs:
@@ -136,7 +138,6 @@ _json_to_ridge = partial(request_costs, model="ridge", form="json", keep_alive=T
 ROWS: Final = {
     "help": Row("`fogctl --help`", _help, runs=3),
     "docs": Row("`fogctl docs WORDS`", _docs, runs=3),
-    "stats": Row("`fogctl data stats`", _stats, LOGS, "rows"),
     "train_table": Row("`fogctl train`, a table", _train_table, TABLES, "rows"),
     "train_log": Row("`fogctl train`, a log", _train_log, LOGS, "rows"),
     "predict_table": Row("`fogctl predict`, a table", _predict_table, TABLES, "rows", runs=2),
@@ -147,6 +148,7 @@ ROWS: Final = {
     "train_photos": Row("`fogctl train`, photos", _train_photos, PHOTOS, "photos"),
     "predict_photos": Row("`fogctl predict`, photos", _predict_photos, PHOTOS, "photos"),
     "status": Row("`fogctl status`", _status, runs=3),
+    "stats": Row("`fogctl data stats`", _stats, LOGS, "rows"),
     "plan": Row("`fogctl plan`, with `cut: auto`", _plan, (5, 50), "layers"),
     "push": Row("`fogctl model push`", _push, (4, 40), "MB"),
     "pull": Row("`fogctl model pull`", _pull, (4, 40), "MB"),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,8 +17,9 @@ import psutil
 
 from bench.commands.inputs import write_log, write_photos, write_table
 from bench.small_node import meters
+from fog_common.wire.api.requests import ListNodes, ReadNode
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import wait_until_serving
+from foglearn.job_polling import poll, wait_until_serving
 
 FOGCTL: Final = (sys.executable, "-c", "from fogctl.app import main; main()")
 PLAIN: Final = (sys.executable, "-P", str(Path(__file__).with_name("plain.py")))
@@ -112,10 +114,23 @@ class Site(ExitStack):
             self._urls = {name: serving.nodes[0].url}
         return self._urls[name]
 
+    @contextmanager
+    def node_with_dataset(self, name: str, file: str) -> Iterator[None]:
+        """Add a node that has this data set, and has finished the first look at it that every agent takes."""
+        node = f"holder-{Path(file).stem}"
+        self.fleet.start_agent(node, datasets={name: str(self.folder / file)})
+        with self.fleet.client(60.0) as client:
+            poll(client, ListNodes(), lambda reply: any(each.node == node for each in reply.nodes))
+            poll(client, ReadNode(node), lambda reply: bool(reply.profile.contents))
+        yield
+        self.fleet.kill(node, signal.SIGTERM)
+
     @cached_property
     def fleet(self) -> LocalFleet:
         """A broker, the coordinator, a cloud node and the node agent-1, which starts its own workers as a board does."""
-        fleet = LocalFleet(self.folder, 1, backend="standin", agent_options={"backend": "torch"})
+        fleet = LocalFleet(
+            self.folder, 1, backend="standin", agent_options={"backend": "torch", "shares_machine": False}
+        )
         with self.enter_context(fleet).client(60.0) as client:
             fleet.wait_for_nodes(client, 2, 300.0)
         return fleet

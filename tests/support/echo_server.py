@@ -76,7 +76,7 @@ class EchoWorker:
         self.counters = dict[str, float]()
 
     def submit_request(
-        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: object = None
+        self, request: InferRequest, on_reply: Callable[[InferReply], None], inline_runner: object = None
     ) -> None:
         self.last_request = request
         outputs = tuple(tensor for tensor in request.inputs if not request.outputs or tensor.name in request.outputs)

@@ -78,7 +78,7 @@ from fog_agent.worker.log_lines import ProgressLog
 from fog_agent.worker.message_cost import measure_message_seconds
 from fog_agent.worker.monitor.feedback import encode_feedback_error
 from fog_agent.worker.op_queue import OpErrored, OpSucceeded
-from fog_agent.worker.op_threads import MAX_BUS_INLINE_S, CallSoon, InlineRunner, OpExecutor
+from fog_agent.worker.op_threads import MAX_BUS_INLINE_S, InlineRunner, OpExecutor
 from fog_agent.worker.pending_requests import NOT_SERVING_REFUSAL, PendingRequests
 from fog_agent.worker.personalised_model import store_personalised_model, write_model
 from fog_agent.worker.process_share import ProcessShare
@@ -301,7 +301,7 @@ class Worker:
         self,
         request: InferRequest,
         on_reply: Callable[[InferReply], None],
-        call_soon: CallSoon | InlineRunner | None = None,
+        inline_runner: InlineRunner | None = None,
     ) -> None:
         """Hand a request to the serving task. See `InferenceWorker.submit_request`."""
         with self._core_lock:
@@ -309,7 +309,6 @@ class Worker:
                 on_reply(NOT_SERVING_REFUSAL)
             else:
                 request_id = self._pending_requests.register(on_reply)
-                inline_runner = InlineRunner(call_soon) if callable(call_soon) else call_soon
                 self._step_or_stop(RequestReceived(request_id, request), inline_runner)
 
     @property

@@ -10,7 +10,7 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
@@ -69,19 +69,25 @@ class HttpConnection(asyncio.BufferedProtocol):
         tls: ssl.SSLContext | None,
         timeout_s: float,
         buffer: memoryview,
-        on_end: Callable[[HttpConnection], None],
+        connections: set[HttpConnection],
     ) -> None:
-        """Start to serve `client`. All connections of a thread may share one `buffer`. `on_end` may be called twice."""
+        """Serve `client`, and stay in the server's `connections` until the end. They all share one `buffer`."""
         self._app = app
         self._timeout_s = timeout_s
         self._buffer = buffer
-        self._on_end = on_end
+        self._connections = connections
+        connections.add(self)
         self._loop = asyncio.get_running_loop()
         self._requests: deque[HttpRequest] = deque()
         self.waiting_since: float | None = time.monotonic()
         """Since when it is the client's turn: to finish the handshake, send a request's head, or read a response."""
         self._timer = self._loop.call_later(timeout_s, self._drop_if_slow)
         self.task = self._loop.create_task(self._serve(client, tls))
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other connection has an open request."""
+        return not any(other._requests for other in self._connections if other is not self)
 
     async def receive(self, request: HttpRequest) -> bytes:
         """Return the next part of the body, or b"" at its end. Raise HttpError if the connection ends first."""
@@ -136,7 +142,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             pass  # the handshake failed
         finally:
             self._timer.cancel()
-            self._on_end(self)
+            self._connections.discard(self)
             if self._transport is not None and not self._is_lost:
                 self._transport.abort()
             del self._parser  # it refers to this object
@@ -184,7 +190,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
-        self._on_end(self)
+        self._connections.discard(self)
         self.shut_down()
 
     def pause_writing(self) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from fog_common.wire.serving.deployment import Datatype
+from fog_learning.serving.inference.checks import ITEM_BYTES
 from fog_learning.serving.inference.flat_answers import STRUCT_CODES
 from fog_learning.serving.inference.messages import InferTensor, unpack_texts
 
@@ -44,10 +45,8 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     `text` must be valid JSON. The array may be flat, or nested as `shape` says. Anything else raises a ValueError,
     whose message never quotes a value.
     """
-    structure = text.translate(None, _NON_STRUCTURAL_BYTES)
+    structure = _structure(text)
     count = prod(shape)
-    if not text.startswith(b"["):
-        raise ValueError("`data` must be an array")
     flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
     value_count = structure.count(b",")
     if flat.strip():  # the last value has no comma
@@ -83,12 +82,10 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     The caller must limit the size of `shape`. Errors are raised as in `from_json`.
     """
     count = prod(shape)
-    if not text.startswith(b"["):
-        raise ValueError("`data` must be an array")
     # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
     # Each value needs at most one comma, and two brackets for each axis. The 1000 is slack, so that an array that
     # is only a little too long gets the more exact error below.
-    structure = _STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)
+    structure = _structure(_STRING.sub(b"", text))
     if len(structure) > (2 * len(shape) + 1) * count + 1000:
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
     if structure.count(b"[") > MAX_NESTED_ARRAYS:
@@ -112,11 +109,9 @@ def binary_values(data: bytes, datatype: Datatype, count: int) -> Sequence[objec
 
     Raise ValueError if strings are malformed.
     """
-    return unpack_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{struct_code(datatype)}", data)
-
-
-def struct_code(datatype: Datatype) -> str:
-    return STRUCT_CODES[datatype]
+    return (
+        unpack_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{STRUCT_CODES[datatype]}", data)
+    )
 
 
 def to_json(tensor: InferTensor) -> msgspec.Raw:
@@ -124,15 +119,12 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
     if tensor.datatype == "BYTES":
         return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
     code = STRUCT_CODES[tensor.datatype]
-    text = bytearray(b"[")
+    text = bytearray()
     for start in range(0, len(tensor.data), CHUNK_BYTES):
         chunk = tensor.data[start : start + CHUNK_BYTES]
-        chunk_format = f"<{len(chunk) // struct.calcsize(code)}{code}"
-        if start:
-            text += b","
-        text += msgspec.json.encode(struct.unpack(chunk_format, chunk))[1:-1]  # without the brackets
-    text += b"]"
-    return msgspec.Raw(text)
+        values = struct.unpack(f"<{len(chunk) // ITEM_BYTES[tensor.datatype]}{code}", chunk)
+        text[-1:] = b"," + msgspec.json.encode(values)[1:] if start else msgspec.json.encode(values)
+    return msgspec.Raw(text or b"[]")
 
 
 def json_bytes(tensor: InferTensor) -> int:
@@ -148,12 +140,18 @@ def argmax_rows(scores: InferTensor) -> list[int]:
     """Return the index of the largest value in each row of a matrix. The first one wins a tie."""
     return [
         row.index(max(row))
-        for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)
+        for row in struct.iter_unpack(f"<{scores.shape[1]}{STRUCT_CODES[scores.datatype]}", scores.data)
     ]
 
 
+def _structure(text: bytes) -> bytes:
+    """Return the brackets and commas of a JSON array."""
+    if not text.startswith(b"["):
+        raise ValueError("`data` must be an array")
+    return text.translate(None, _NON_STRUCTURAL_BYTES)
+
+
 def _is_nested_as(structure: bytes, shape: Sequence[int]) -> bool:
-    """Whether `structure`, the brackets and commas of a JSON array, is nested as `shape` says."""
     expected = b""
     for length in reversed(shape):
         if (len(expected) + 1) * length > len(structure):

@@ -7,6 +7,7 @@ Keys that the model does not take are ignored, and their values are never decode
 from __future__ import annotations
 
 from codecs import BOM_UTF8
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,19 +22,21 @@ MAX_OBJECTS: Final = 20_000
 """The limit on the JSON objects in a request. Each reading becomes a dict before it is checked."""
 PROTOCOL_KEYS: Final = frozenset(("id", "inputs", "outputs", "parameters"))
 _DECODER: Final = msgspec.json.Decoder(dict[str, Raw] | list[dict[str, Raw]])
-_CELL_DECODER: Final = msgspec.json.Decoder(bool | int | float | str | None)
+_CELLS_DECODER: Final = msgspec.json.Decoder(list[bool | int | float | str | None])
 _NOT_A_CELL: Final = object()
 """Stands for a list, an object or a number out of range. No kind of column takes it."""
 
 
 class PlainReadings(NamedTuple):
-    cells: dict[str, list[object]]
+    inputs: list[tuple[TensorSpec, tuple[ServedColumn, ...]]]
+    """Each input of the model, with its columns."""
+    cells: dict[str, Sequence[object]]
     """The values of each of the model's columns, one for each reading."""
     id: str
     is_list: bool
 
 
-def reading_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
+def _reading_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
     """Pair each input with the columns that a reading gives it. Return [] if the model names no columns."""
     if signature.text and signature.text.column:
         return [
@@ -53,10 +56,11 @@ def parse_plain_readings(body: bytes, signature: Signature) -> PlainReadings | N
     Raises:
         HttpError: The model needs other columns, or more than single readings. The message quotes no value.
     """
-    names = [column.name for _, columns in reading_inputs(signature) for column in columns]
-    if not names or (content := _decode(body)) in (None, []):
+    inputs = _reading_inputs(signature)
+    names = [column.name for _, columns in inputs for column in columns]
+    content = _decode(body) if names else None
+    if content is None or content == []:
         return None
-    assert content is not None
     readings = content if isinstance(content, list) else [content]
     # Some devices publish a key `inputs` too, so that alone does not make it a request of the protocol.
     if "inputs" in readings[0] and all(name in PROTOCOL_KEYS or name not in readings[0] for name in names):
@@ -75,11 +79,12 @@ def parse_plain_readings(body: bytes, signature: Signature) -> PlainReadings | N
                 f"{subject} has no column {format_names(missing)}, which the model takes; "
                 'send a key for each column, or {"inputs": […]} as in `fogctl docs protocols`',
             )
-    cells = {name: [_cell(reading[name]) for reading in readings] for name in names}
+    values = _cells([reading[name] for reading in readings for name in names])
+    cells = {name: values[index :: len(names)] for index, name in enumerate(names)}
     if isinstance(content, list):
-        return PlainReadings(cells, id="", is_list=True)
-    request_id = _cell(content["id"]) if "id" in content and "id" not in names else None
-    return PlainReadings(cells, str(request_id) if type(request_id) in (str, int) else "", is_list=False)
+        return PlainReadings(inputs, cells, id="", is_list=True)
+    request_id = _cells([content["id"]])[0] if "id" in content and "id" not in names else None
+    return PlainReadings(inputs, cells, str(request_id) if type(request_id) in (str, int) else "", is_list=False)
 
 
 def _decode(body: bytes) -> dict[str, Raw] | list[dict[str, Raw]] | None:
@@ -93,8 +98,8 @@ def _decode(body: bytes) -> dict[str, Raw] | list[dict[str, Raw]] | None:
     return readings
 
 
-def _cell(value: Raw) -> object:
+def _cells(values: Sequence[Raw]) -> Sequence[object]:
     try:
-        return _CELL_DECODER.decode(value)
+        return _CELLS_DECODER.decode(b"[%b]" % b",".join(values))
     except (msgspec.MsgspecError, UnicodeError):
-        return _NOT_A_CELL
+        return [_cells([value])[0] for value in values] if len(values) > 1 else [_NOT_A_CELL]

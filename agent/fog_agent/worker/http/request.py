@@ -1,9 +1,7 @@
 """Parses the body of an inference request in the Open Inference Protocol, including its binary data extension.
 
 A request to a tabular model may also give its columns *by name*, as one input per column, which is how MLServer's
-pandas codec sends a table. Such columns are joined into the model's inputs here. The model's Signature lists
-its input tensors (each a TensorSpec), and the names of its columns (`features`). It `takes_files` if the model accepts
-images or recordings, and `takes_media` if it accepts those or text.
+pandas codec sends a table. Such columns are joined into the model's inputs here.
 
 Sources: kserve/open-inference-protocol, specification/protocol/inference_rest.md; triton-inference-server/server,
 docs/protocol/extension_binary_data.md.
@@ -18,13 +16,13 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from math import prod
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
-from fog_agent.worker.http.plain_readings import PlainReadings, parse_plain_readings, reading_inputs
+from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null
+from fog_agent.worker.http.plain_readings import PlainReadings, parse_plain_readings
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.data.baselines import MACHINE_INPUT
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
@@ -44,6 +42,7 @@ from fog_learning.serving.inference.checks import (
     ITEM_BYTES,
     window_problem,
 )
+from fog_learning.serving.inference.flat_answers import STRUCT_CODES
 from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
     MAX_TEXTS,
@@ -58,7 +57,7 @@ MAX_COLUMN_VALUES: Final = 200_000
 """The limit on values in columns given by name. Each becomes a Python object on the server's thread."""
 
 
-class RequestColumn(NamedTuple):
+class RequestColumn(Struct, gc=False):
     """One column of a request that gives its columns by name."""
 
     shape: tuple[int, ...]
@@ -66,7 +65,7 @@ class RequestColumn(NamedTuple):
     """The column's values, in row-major order."""
 
 
-def join_columns(
+def _join_columns(
     spec: TensorSpec, columns: Sequence[ServedColumn], request_columns: Mapping[str, RequestColumn]
 ) -> InferTensor:
     """Join named columns into one input tensor of the model.
@@ -74,27 +73,27 @@ def join_columns(
     `request_columns` must contain all of `columns`. Raise ValueError if a shape or a value does not fit. Its message
     never quotes a value.
     """
-    first_name = columns[0].name
-    shape = _checked_column_shape(spec, first_name, request_columns[first_name].shape)
-    rows, *cell_shape = shape  # a cell is the part of one column that belongs to one row
-    for column in columns:
-        if _checked_column_shape(spec, column.name, request_columns[column.name].shape) != shape:
+    sent = [request_columns[column.name] for column in columns]
+    shape = _checked_column_shape(spec, columns[0].name, sent[0].shape)
+    for column, each in zip(columns, sent, strict=True):
+        if each.shape != sent[0].shape and _checked_column_shape(spec, column.name, each.shape) != shape:
             raise ValueError(
-                f"column {column.name!r} has shape {list(request_columns[column.name].shape)}, "
-                f"but {first_name!r} has {list(request_columns[first_name].shape)}"
+                f"column {column.name!r} has shape {list(each.shape)}, "
+                f"but {columns[0].name!r} has {list(sent[0].shape)}"
             )
-    values_per_cell = prod(cell_shape)
-    values_by_column = [convert_cells(request_columns[column.name].values, column) for column in columns]
-    row_major_chunks: Iterable[Sequence[float | str]]
-    if values_per_cell == 1:
-        row_major_chunks = zip(*values_by_column, strict=True)
-    else:
-        row_major_chunks = (
-            column_values[offset : offset + values_per_cell]
-            for offset in range(0, rows * values_per_cell, values_per_cell)
-            for column_values in values_by_column
-        )
-    data = _pack_values(spec, list(chain.from_iterable(row_major_chunks)))
+    rows, *cell_shape = shape  # a cell is the part of one column that belongs to one row
+    by_column = [each.values for each in sent]
+    are_plain_numbers = (
+        spec.datatype.startswith("FP")
+        and {column.kind for column in columns} == {"number"}
+        and set(map(type, chain.from_iterable(by_column))) <= {float, int}
+    )
+    if not are_plain_numbers:
+        by_column = list(map(convert_cells, by_column, columns))
+    cells: Iterable[Sequence[Any]] = zip(*by_column, strict=True)
+    if (size := prod(cell_shape)) > 1:
+        cells = (values[start : start + size] for start in range(0, rows * size, size) for values in by_column)
+    data = _pack_values(spec, list(chain.from_iterable(cells)))
     return InferTensor(spec.name, spec.datatype, (rows, len(columns), *cell_shape), data)
 
 
@@ -117,7 +116,7 @@ def _pack_values(spec: TensorSpec, values: list[float | str]) -> bytes:
     if not spec.datatype.startswith("FP"):
         values = [int(value) if float(value).is_integer() else value for value in values]
     try:
-        code = "B" if spec.datatype == "BOOL" else struct_code(spec.datatype)
+        code = "B" if spec.datatype == "BOOL" else STRUCT_CODES[spec.datatype]
         return struct.pack(f"<{len(values)}{code}", *values)
     except (struct.error, OverflowError):
         raise ValueError(f"a column has a value that {spec.datatype}, which the model takes, cannot hold") from None
@@ -174,15 +173,15 @@ class ParsedRequest(Struct, frozen=True, gc=False):
     """A valid request, with the options that say how to encode its response."""
 
     inputs: tuple[InferTensor, ...]
-    id: str
-    parameters: HttpParameters
-    outputs: dict[str, bool]
+    id: str = ""
+    parameters: HttpParameters = {}
+    outputs: dict[str, bool] = {}
     """For each requested output, whether it is wanted as binary data.
 
     If this is empty, all outputs are returned, and `binary` decides their encoding.
     """
-    binary: bool
-    deadline_s: float
+    binary: bool = False
+    deadline_s: float = 0.0
     """The request's deadline in seconds, or 0 to use the default of the serving job."""
     has_named_columns: bool = False
     """Whether the request gave its columns by name, and `inputs` were joined from them."""
@@ -248,21 +247,25 @@ def parse_request(
                 "the body is a JSON list; "
                 'send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}'
             )
-        media = media_tensor(body, signature)
-        return ParsedRequest((media,), id="", parameters={}, outputs={}, binary=False, deadline_s=0.0)
+        return ParsedRequest((media_tensor(body, signature),))
     if json_length is not None and not _is_valid_length(json_length, len(body)):
         raise _bad_input_error(
             f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
         )
     offset = len(body) if json_length is None else int(json_length)
     allows_missing = signature is not None and bool(signature.columns or signature.baselines)
-    _check_string_count(body[:offset])
+    text = body[:offset]
+    if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
+        raise _bad_input_error(
+            f"the request has more than {MAX_STRINGS} keys and strings; "
+            "send fewer samples at a time, or strings as binary data"
+        )
     try:
-        request = _decode_request(body[:offset], allows_missing)
-    except HttpError:
+        request = _REQUEST_DECODER.decode(text)
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
         if json_length is None and signature is not None and (readings := parse_plain_readings(body, signature)):
-            return _plain_request(readings, signature, limit_bytes)
-        raise
+            return _plain_request(readings, limit_bytes)
+        request = _decode_leniently(text, allows_missing)
     column_names = _named_columns(request, signature)
     if signature is not None and signature.needs_names and not column_names:
         raise _bad_input_error(unnamed_values_problem(signature.features))
@@ -310,13 +313,7 @@ def parse_request(
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
         _check_window_length(signature, columns.values())
-        try:
-            # The inputs that consist of columns come first among the model's inputs.
-            inputs[:0] = [
-                join_columns(spec, input_columns, columns) for spec, input_columns in column_inputs(signature)
-            ]
-        except ValueError as error:
-            raise _bad_input_error(str(error)) from None
+        inputs[:0] = _joined_inputs(column_inputs(signature), columns)  # these come first among the model's inputs
     if offset < len(body):
         raise _bad_input_error(f"the body has {len(body) - offset} bytes more than the binary_data_size of its inputs")
     parameters = request.parameters or {}
@@ -348,25 +345,21 @@ def _check_window_length(signature: Signature, columns: Iterable[RequestColumn])
             raise _bad_input_error(window_problem(length, column.shape[-1], [1, length]))
 
 
-def _plain_request(readings: PlainReadings, signature: Signature, limit_bytes: int) -> ParsedRequest:
+def _plain_request(readings: PlainReadings, limit_bytes: int) -> ParsedRequest:
     columns = {name: RequestColumn((len(cells),), cells) for name, cells in readings.cells.items()}
-    try:
-        inputs = tuple(join_columns(spec, input_columns, columns) for spec, input_columns in reading_inputs(signature))
-    except ValueError as error:
-        raise _bad_input_error(str(error)) from None
+    inputs = tuple(_joined_inputs(readings.inputs, columns))
     if tensor_bytes(inputs) > limit_bytes:
         raise HttpError("too_large", f"the readings need more than {limit_bytes} bytes; send fewer at a time")
-    return ParsedRequest(
-        inputs,
-        readings.id,
-        parameters={},
-        outputs={},
-        binary=False,
-        deadline_s=0.0,
-        has_named_columns=True,
-        flat=True,
-        is_list=readings.is_list,
-    )
+    return ParsedRequest(inputs, readings.id, has_named_columns=True, flat=True, is_list=readings.is_list)
+
+
+def _joined_inputs(
+    inputs: Iterable[tuple[TensorSpec, Sequence[ServedColumn]]], request_columns: Mapping[str, RequestColumn]
+) -> list[InferTensor]:
+    try:
+        return [_join_columns(spec, columns, request_columns) for spec, columns in inputs]
+    except ValueError as error:
+        raise _bad_input_error(str(error)) from None
 
 
 def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
@@ -436,15 +429,8 @@ def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...]
     return pack_texts(texts)
 
 
-def _check_string_count(text: bytes) -> None:
-    if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
-        raise _bad_input_error(
-            f"the request has more than {MAX_STRINGS} keys and strings; "
-            "send fewer samples at a time, or strings as binary data"
-        )
-
-
-def _decode_request(text: bytes, allows_missing: bool) -> _Request:
+def _decode_leniently(text: bytes, allows_missing: bool) -> _Request:
+    """Decode a request that may have a byte order mark or NaN, or raise HttpError with what is wrong."""
     try:
         return _REQUEST_DECODER.decode(text.removeprefix(BOM_UTF8))
     except msgspec.ValidationError as error:
@@ -455,7 +441,7 @@ def _decode_request(text: bytes, allows_missing: bool) -> _Request:
         raise _bad_input_error("the JSON is nested too deeply, or is not UTF-8") from None
     except msgspec.DecodeError as error:
         if allows_missing and b"NaN" in text:
-            return _decode_request(nan_as_null(text), allows_missing=False)
+            return _decode_leniently(nan_as_null(text), allows_missing=False)
         if b"NaN" in text or b"Infinity" in text:
             raise _bad_input_error("JSON has no NaN or infinity; a model that takes them needs binary data") from None
         if b"binary_data_size" in text:
@@ -519,7 +505,7 @@ def _requested_outputs(request: _Request, binary: bool) -> dict[str, bool]:
 
 def _non_negative_parameter(parameters: HttpParameters, name: str) -> float:
     value = parameters.get(name, 0)
-    if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or value < 0:
         raise _bad_input_error(f"parameter {name} must be a number from 0")
     return float(min(value, MAX_SAFE_INTEGER))
 

@@ -17,7 +17,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
@@ -28,10 +28,12 @@ from fog_agent.worker.http.access import bearer_token
 from fog_agent.worker.http.body import BodyBudget, RequestBody, require_memory
 from fog_agent.worker.http.connection import HttpConnection, HttpRequest
 from fog_agent.worker.http.flat_response import AnswerOrigin, ask_for_flat_answer, encode_flat_answer, row_count
+from fog_agent.worker.http.json_tensors import argmax_rows
 from fog_agent.worker.http.label_page import label_page, next_example
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import HttpResponse, encode_answer, error_response, model_metadata, needed_outputs
 from fog_agent.worker.http.worker_interface import InferenceWorker
+from fog_agent.worker.op_threads import InlineRunner
 from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.timestamps import iso_now
 from fog_common.compat.version import version
@@ -110,7 +112,7 @@ class InferenceApp:
             try:
                 self._check_access(endpoint, request.method, request.headers)
                 if endpoint == "infer":
-                    response, task_s = await self._infer(path_params, request.headers, read_body)
+                    response, task_s = await self._infer(path_params, request.headers, read_body, connection)
                     body.release()  # in the memory budget, the response takes the place of the request
                     body.reserve(len(response.body))
                 elif endpoint == "label_page":
@@ -191,7 +193,11 @@ class InferenceApp:
         return HttpResponse(msgspec.json.encode(content))
 
     async def _infer(
-        self, path_params: Mapping[str, str], headers: Mapping[bytes, bytes], read_body: Callable[[], Awaitable[bytes]]
+        self,
+        path_params: Mapping[str, str],
+        headers: Mapping[bytes, bytes],
+        read_body: Callable[[], Awaitable[bytes]],
+        connection: HttpConnection,
     ) -> tuple[HttpResponse, float | None]:
         """Answer an inference request.
 
@@ -219,11 +225,9 @@ class InferenceApp:
         del content
         if "flat" in path_params:
             parsed = ask_for_flat_answer(parsed)
-        reply = await self._submit(
-            InferRequest(
-                parsed.inputs, short_id(parsed.id), version_number, needed_outputs(parsed, signature), parsed.deadline_s
-            )
-        )
+        outputs = needed_outputs(parsed, signature)
+        request = InferRequest(parsed.inputs, short_id(parsed.id), version_number, outputs, parsed.deadline_s)
+        reply = await self._submit(request, connection.is_alone)
         if isinstance(reply, InferRefusal):
             return error_response(HttpError(reply.reason, reply.detail)), None
         # The version that answered may have been loaded only while the request was waiting.
@@ -256,7 +260,7 @@ class InferenceApp:
             status, reply = await asyncio.wrap_future(monitor.submit_feedback(content))
         return HttpResponse(reply, status, {"cache-control": "no-store"})
 
-    def _submit(self, request: InferRequest) -> asyncio.Future[InferReply]:
+    def _submit(self, request: InferRequest, is_alone: bool) -> asyncio.Future[InferReply]:
         """Hand a request to the worker, and return a future for its reply, which may come from any thread."""
         loop = asyncio.get_running_loop()
         loop_thread = threading.get_ident()
@@ -271,8 +275,13 @@ class InferenceApp:
                 with contextlib.suppress(RuntimeError):  # the server has closed
                     loop.call_soon_threadsafe(self._deliver_replies)
 
-        # Given `call_soon`, the worker may run a quick batch on this thread instead of waking another.
-        self._worker.submit_request(request, on_reply, loop.call_soon)
+        # The worker may run a quick batch on this thread instead of waking another. It does so in the loop's next
+        # turn, so that other requests can queue up for a batch, or at once if there are none.
+        due_ops: list[Callable[[], None]] = []
+        runner = InlineRunner(due_ops.append, runs_follow_up_ops=False) if is_alone else InlineRunner(loop.call_soon)
+        self._worker.submit_request(request, on_reply, runner)
+        for run_op in due_ops:
+            run_op()
         return future
 
     def _deliver_replies(self) -> None:
@@ -296,7 +305,8 @@ class InferenceApp:
         return HttpError("failed", f"internal server error ({error_type}); the worker's log has the details")
 
 
-def _match_route(path: str) -> tuple[str, dict[str, str]]:
+@lru_cache(maxsize=16)
+def _match_route(path: str) -> tuple[str, Mapping[str, str]]:
     """Return the endpoint for a path and the path's parameters. The endpoint is "" if the path is unknown."""
     for endpoint, pattern in ENDPOINTS.items():
         if match := pattern.fullmatch(path.removesuffix("/")):
@@ -332,5 +342,7 @@ def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, 
 
 
 def _argmax_rows(scores: InferTensor) -> list[int]:
+    if scores.shape[0] == 1:  # a call of numpy costs more than one row in Python
+        return argmax_rows(scores)
     columns: list[int] = tensor_array(scores).argmax(1).tolist()
     return columns

@@ -59,7 +59,6 @@ class HttpServer:
             await asyncio.wait([connection.task for connection in self._connections], timeout=SHUTDOWN_GRACE_S)
 
     async def _accept(self) -> None:
-        connections, timeout_s = self._connections, self._config.client_timeout_s
         buffer = memoryview(bytearray(MAX_READ_BYTES))
         while True:
             try:
@@ -67,8 +66,8 @@ class HttpServer:
             except OSError:
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
-            if len(connections) < self._config.max_connections or self._drop_longest_idle():
-                connections.add(HttpConnection(self._app, client, self._tls, timeout_s, buffer, connections.discard))
+            if len(self._connections) < self._config.max_connections or self._drop_longest_idle():
+                HttpConnection(self._app, client, self._tls, self._config.client_timeout_s, buffer, self._connections)
             else:
                 self._reject(client)
             await asyncio.sleep(0)  # sock_accept does not yield while connections keep coming

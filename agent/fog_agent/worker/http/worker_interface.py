@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from fog_agent.worker.op_threads import CallSoon, InlineRunner
+from fog_agent.worker.op_threads import InlineRunner
 from fog_common.runtime.serving_events import ServedVersions
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
@@ -30,7 +30,7 @@ class InferenceWorker(Protocol):
         self,
         request: InferRequest,
         on_reply: Callable[[InferReply], None],
-        call_soon: CallSoon | InlineRunner | None = None,
+        inline_runner: InlineRunner | None = None,
     ) -> None:
         """Hand a request to the serving task, which validates and counts it.
 
@@ -38,8 +38,7 @@ class InferenceWorker(Protocol):
             on_reply: Called exactly once, at the latest at the deadline or when the worker stops. It may be called on
                 any thread, even before this method returns. It runs under the worker's lock, so it must neither block
                 nor submit another request.
-            call_soon: The `call_soon` of the calling thread's event loop. If it is given, that thread runs the model
-                itself when a batch takes so little time that waking another thread would be slower. An
-                InlineRunner sets that limit itself.
+            inline_runner: Lets the calling thread run the model itself, when a batch takes so little time that waking
+                another thread would be slower.
         """
         ...

@@ -7,7 +7,7 @@ given the range of its pixels or audio samples.
 
 from __future__ import annotations
 
-from math import prod
+from math import isfinite, prod
 from typing import Any, Final
 
 import numpy as np
@@ -47,7 +47,12 @@ def first_row(tensor: InferTensor) -> InferTensor:
 
 
 def has_nan(array: NDArray[Any]) -> bool:
-    return array.dtype.kind == "f" and bool(np.count_nonzero(np.isnan(array)))
+    return array.dtype.kind == "f" and not _is_few_and_finite(array) and bool(np.isnan(array).any())
+
+
+def _is_few_and_finite(array: NDArray[Any]) -> bool:
+    """Settle the usual case of a single row in Python, which is faster than a call of numpy."""
+    return array.size <= 100 and isfinite(sum(array.ravel().tolist()))
 
 
 def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
@@ -80,7 +85,7 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
 def _missing_or_invalid_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
     if not signature.columns:
         must_be_finite = signature.finite and array.dtype.kind == "f"
-        if not must_be_finite or np.count_nonzero(np.isfinite(array)) == array.size:
+        if not must_be_finite or _is_few_and_finite(array) or np.isfinite(array).all():
             return None
     # A plain numeric input may have column names too, although `signature.columns` is empty.
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())

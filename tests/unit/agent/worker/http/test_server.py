@@ -1,6 +1,7 @@
 """Clients that send too much, too slowly, or too many at once."""
 
 import contextlib
+import re
 import select
 import threading
 import tracemalloc
@@ -73,6 +74,76 @@ def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
         got, answer = read_response(send_raw(served.url, content))
         assert (got, list(answer)) == (status, ["error"]) and fetch(served.url, "/v2/health/live")[0] == 200
     assert served.counters["requests"] == 1 and not caplog.records
+
+
+def statuses_until_closed(connection) -> list[int]:
+    with connection, connection.makefile("rb") as responses:
+        return [int(status) for status in re.findall(rb"HTTP/1.1 (\d+)", responses.read())]
+
+
+LIVE = b"GET /v2/health/live HTTP/1.1\r\n\r\n"
+LAST = b"GET /v2/health/live HTTP/1.1\r\nConnection: close\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("content", "statuses"),
+    [
+        (LIVE + request_head("Content-Length: 1") + b"?" + b"GET /x HTTP/1.1\r\n\r\n" + LAST, [200, 400, 404, 200]),
+        (LAST + LIVE, [200]),
+        (LIVE.replace(b"1.1", b"1.0"), [200]),
+        (LAST.replace(b"live", b"%6cive?probe=1"), [200]),
+        (request_head("Content-Length: 300000", path="/x") + bytes(300_000) + LAST, [404, 200]),
+        (request_head("Content-Length: 9000000", "Connection: close") + bytes(9_000_000), [413]),
+        (b"CONNECT / HTTP/1.1\r\n\r\n", [405]),
+    ],
+    ids=["pipelined", "after the last", "HTTP 1.0", "quoted", "unread body", "refused body", "CONNECT"],
+)
+def test_the_requests_of_a_connection_are_answered_in_order(content, statuses):
+    with echo_server() as served:
+        assert statuses_until_closed(send_raw(served.url, content)) == statuses
+
+
+def test_the_answer_to_head_has_the_length_of_the_body_but_no_body():
+    with echo_server() as served, send_raw(served.url, LAST.replace(b"GET", b"HEAD")) as connection:
+        with connection.makefile("rb") as responses:
+            head, body = responses.read().split(b"\r\n\r\n")
+        assert b"content-length: 13" in head and body == b""
+
+
+def test_a_client_that_asks_first_is_told_to_send_its_body():
+    content = request_body()
+    with echo_server() as served:
+        connection = send_raw(served.url, request_head(f"Content-Length: {len(content)}", "Expect: 100-continue"))
+        assert connection.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(content)
+        assert read_response(connection)[0] == 200
+
+
+def test_a_client_that_does_not_read_its_answer_is_dropped(monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.http.routes.encode_answer", lambda *_: (bytes(40_000_000), []))
+    with echo_server(client_timeout_s=0.5) as served, posted(served.url, request_body()) as deaf:
+        deaf.recv(1)
+        assert ended(send_raw(served.url, b""))  # its time has run out later
+        received_bytes = 0
+        with contextlib.suppress(ConnectionError):
+            while chunk := deaf.recv(1 << 20):
+                received_bytes += len(chunk)
+        assert received_bytes < 40_000_000
+
+
+def test_a_quick_batch_runs_at_once_unless_another_request_is_open(monkeypatch):
+    with echo_server() as served:
+        echo, runs_at_once = served.submit_request, []
+
+        def submit_request(request, on_reply, runner):
+            runs_at_once.append(not runner.runs_follow_up_ops)
+            runner.call_soon(lambda: echo(request, on_reply))
+
+        monkeypatch.setattr(served, "submit_request", submit_request)
+        held, reply = posted(served.url, HOLD), served.held_replies.get(timeout=60)
+        assert fetch(served.url, INFER_PATH, request_body())[0] == 200
+        reply()
+        assert read_response(held)[0] == 200 and runs_at_once == [True, False]
 
 
 def test_a_connection_that_floods_the_server_is_closed():
