@@ -43,7 +43,7 @@ def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
         )
     else:
         varying = sum(role != "time" and not facts.is_text(name) for name, role in facts.roles.items())
-        quantities = max([varying, *(series.quantities for series in facts.series)])
+        quantities = max([varying, *(series.quantities // (series.machines or 1) for series in facts.series)])
     fits = (len(survey.features) or quantities) <= MAX_QUANTITIES
     return fits and 2 * waveforms <= len(facts.series)
 

@@ -44,6 +44,9 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
     channels = quantities or len(columns) + (task == "forecast")
     signals = f"{quantities} quantities" if quantities else names_text([*columns, *[label] * (task == "forecast")])
     is_baseline = task == "anomalies" and suits_baseline(survey, facts)
+    if is_baseline and (machines := max((series.machines for series in facts.series), default=0)):
+        channels = quantities // machines
+        signals = f"{quantities} tags of {machines} machines"
     if survey.is_recorded:
         data["features"] = recorded_quantities(survey, may_lack=is_baseline)
         channels, signals = len(data["features"]), names_text(data["features"])
@@ -64,7 +67,12 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
         if task == "anomalies" and not is_baseline:
             draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows")
     data["windows"] = windows | _ordering_keys(facts)
-    if not quantities and facts.has_missing([*columns, label]):
+    layouts = {series.layout for series in facts.series}
+    if quantities and len(layouts) == 1 and "time" in data["windows"] and not survey.is_recorded:
+        data["windows"] |= zip(("quantity", "value"), layouts.pop(), strict=True)
+    if any(series.on_change for series in facts.series):
+        details.append("An empty cell stands for the reading before it.")
+    elif not quantities and facts.has_missing([*columns, label]):
         data["missing"] = "drop"
         details.append("A row that lacks a value leaves a gap.")
     draft.data = data

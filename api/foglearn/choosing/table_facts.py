@@ -36,8 +36,11 @@ class TableFacts:
     @cached_property
     def roles(self) -> dict[str, ColumnRole]:
         """The role of each column. One that a node lacks is `empty`."""
+        on_change = {name for series in self.series for name in series.on_change}
         return {
-            name: min((patterns.roles.get(name, "empty") for patterns in self.patterns), key=_ROLE_ORDER.index)
+            name: "measurement"
+            if name in on_change
+            else min((patterns.roles.get(name, "empty") for patterns in self.patterns), key=_ROLE_ORDER.index)
             for name in self.names
         }
 

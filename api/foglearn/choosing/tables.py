@@ -27,6 +27,7 @@ _REASONS: Final = {
     "label": "looks like a label",
     "mark": "marks faults",
     "text": "holds words",
+    "quality": "marks bad readings",
 }
 
 
@@ -222,6 +223,8 @@ def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: b
             left_out[name] = "label"
         elif name == label or name in ordering or is_long:
             continue
+        elif uses_windows and any(name in series.qualities for series in facts.series):
+            left_out[name] = "quality"
         elif task == "anomalies" and role == "category" and _marks_faults(facts, name):
             left_out[name] = "mark"
         elif role == "measurement" and name in _ordering_columns(facts) - ordering:

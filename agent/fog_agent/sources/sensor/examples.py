@@ -23,7 +23,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.data.requests.served_columns import convert_cells, sensor_inputs
-from fog_learning.data.series.column_matching import ColumnMatcher
+from fog_learning.data.series.column_matching import ColumnMatcher, split_tag
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
@@ -164,6 +164,16 @@ class ExampleMaker:
 
     def add(self, reading: RawReading) -> list[Pending]:
         """Take a reading, and return the inputs that it completes."""
+        if reading.machine or not (self._windowing and self._windowing.machines_in_tags):
+            return self._add(reading)
+        by_machine: dict[str, Fields] = {}
+        for tag, value in reading.values.items():
+            machine, quantity = split_tag(tag, self._features)
+            by_machine.setdefault(machine, {})[quantity] = value
+        parts = (reading._replace(machine=machine, values=values) for machine, values in by_machine.items())
+        return [pending for part in parts for pending in self._add(part)]
+
+    def _add(self, reading: RawReading) -> list[Pending]:
         group_name, values, is_long = self._unpack(reading)
         if self._matcher.learn(values):  # the values so far were those of another quantity
             self._watches.clear()

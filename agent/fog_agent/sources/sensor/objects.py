@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple
 
+from fog_common.wire.data.readings import FLAG_KEYS, OPC_DA_GOOD, QUALITY_KEYS, is_bad_mark
+
 # Keys are compared as `plain_key` spells them. Within a tuple, an earlier one wins.
 _VALUE_KEYS: Final = ("value", "val", "v", "vb", "reading", "tagvalue", "presentvalue", "currentvalue", "wert")
 _NAME_KEYS: Final = (
@@ -16,11 +18,9 @@ _NAME_KEYS: Final = (
     *("channel", "type"),
 )
 _DATA_TYPE: Final = re.compile(r"(?i)(u?int(eger)?|float|double|l?real|number|bool(ean)?|string|d?word|analog)\d*")
-_FLAG_KEYS: Final = frozenset(["valid", "isvalid", "good", "isgood"])
-_QUALITY_KEYS: Final = frozenset(["q", "qc", "qual", "quality", "qualitycode", "dataquality", "statuscode"])
 _TIME_KEYS: Final = ("t", "bt", "ts", "time", "timestamp", "sourcetimestamp", "servertimestamp", "origin")
-_TELLING_KEYS: Final = frozenset([*_VALUE_KEYS, *_FLAG_KEYS, *_QUALITY_KEYS])
-METADATA_KEYS: Final = frozenset([*_FLAG_KEYS, *_QUALITY_KEYS, *_TIME_KEYS, "status", "bver", "bv", "datatype", "seq"])
+_TELLING_KEYS: Final = frozenset([*_VALUE_KEYS, *FLAG_KEYS, *QUALITY_KEYS])
+METADATA_KEYS: Final = frozenset([*FLAG_KEYS, *QUALITY_KEYS, *_TIME_KEYS, "status", "bver", "bv", "datatype", "seq"])
 CONTAINER_KEYS: Final = frozenset(
     [
         *("values", "vals", "tags", "metrics", "items", "readings", "measurements", "points", "datapoints"),
@@ -41,15 +41,6 @@ _ID_KINDS: Final[dict[IdKind, re.Pattern[str]]] = {
 }
 _OTHER_THING: Final = re.compile(r"(?i)gateway|wifi|(^|\.)(\d+|gw|job|order|part|product|recipe|batch|event|error)\.")
 
-_BAD_QUALITY: Final = re.compile(
-    r"(?i:^(bad|uncertain|invalid|stale|questionable|false|error|not.?connected|comm.?(fail|err|lost)|offline))"
-    r"|Status(Bad|Uncertain)"
-)
-_BAD_STATUS: Final = re.compile(r"(?i)(status)?(bad|uncertain|invalid|stale)")
-"""A `status` may be that of the machine, whose readings matter most while it says `error`."""
-_OPC_UA_UNCERTAIN: Final = 1 << 30
-_OPC_DA_GOOD: Final = range(192, 220)
-_OPC_DA_BAD: Final = range(4, 33, 4)
 _MAX_KEY_CHARS: Final = 40
 _MAX_CACHED_CHARS: Final = 500
 
@@ -99,9 +90,7 @@ def _key_roles(keys: tuple[str, ...]) -> KeyRoles | None:
     value = next((spelled[word] for word in _VALUE_KEYS if word in spelled), "")
     names = [spelled[word] for word in _NAME_KEYS if word in spelled] if value else []
     qualities = [
-        key
-        for key, word in plain.items()
-        if word in _FLAG_KEYS or word in _QUALITY_KEYS or (value and word == "status")
+        key for key, word in plain.items() if word in FLAG_KEYS or word in QUALITY_KEYS or (value and word == "status")
     ]
     others = [key for key, word in plain.items() if word not in METADATA_KEYS and key != value and key not in names]
     ids = {key: kind for key in keys if plain[key] and (kind := id_kind(key))}
@@ -151,16 +140,14 @@ def _has_other_numbers(entry: Mapping[str, Any], roles: KeyRoles) -> bool:
 
 
 class QualityReader:
-    """Judges the quality marks of one source. `measured_keys` are those that its owner uses as quantities.
-
-    The code 0 is good in OPC UA, and bad in OPC DA and as a flag. So the source's other codes decide what it means.
-    """
+    """Judges the quality marks of one source. `measured_keys` are those that its owner uses as quantities."""
 
     def __init__(self, measured_keys: set[str]) -> None:
         self.measured_keys = measured_keys
         self.classes: Sequence[str] = ()
         """Those of the model. In a whole row, `quality: bad` may be the label of a part."""
-        self._first_codes: dict[str, int] = {}
+        self._usual_codes: dict[str, int] = {}
+        """For each key its first code, until it has had the good one of OPC DA."""
 
     def is_bad(self, entry: Mapping[str, Any], roles: KeyRoles) -> bool:
         for key in roles.qualities:
@@ -175,22 +162,11 @@ class QualityReader:
         return False
 
     def _is_bad_mark(self, word: str, mark: object, may_be_code: bool) -> bool:
-        if isinstance(mark, str):
-            return bool(_BAD_STATUS.match(mark) if word == "status" else _BAD_QUALITY.search(mark))
-        if isinstance(mark, bool):
-            return not mark and word != "status" and (may_be_code or word not in ("good", "isgood"))
-        if not isinstance(mark, int) or not may_be_code:
-            return False
-        if word in _FLAG_KEYS or word == "qc":
-            return mark == 0
-        if word.startswith("status") or abs(mark) >= _OPC_UA_UNCERTAIN:
-            return abs(mark) >= _OPC_UA_UNCERTAIN
-        if mark == _OPC_DA_GOOD[0]:
-            self._first_codes[word] = mark
-        first_code = self._first_codes.setdefault(word, mark)
-        if first_code == _OPC_DA_GOOD[0]:
-            return mark not in _OPC_DA_GOOD
-        return mark in _OPC_DA_BAD or (mark == 0 and first_code in (1, 3))
+        if type(mark) is not int:
+            return is_bad_mark(word, mark) and (may_be_code or mark is not False or word not in ("good", "isgood"))
+        if may_be_code and mark == OPC_DA_GOOD and not word.startswith("status"):
+            self._usual_codes[word] = mark
+        return may_be_code and is_bad_mark(word, mark, self._usual_codes.setdefault(word, mark))
 
 
 def resolve_senml(records: list[dict[str, Any]]) -> None:

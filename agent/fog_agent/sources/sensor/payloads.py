@@ -30,7 +30,8 @@ from fog_agent.sources.sensor.objects import (
     quantity_name,
     resolve_senml,
 )
-from fog_agent.sources.sensor.values import BAD_QUALITY, MIN_EPOCH_S, Fields, Value, to_number
+from fog_agent.sources.sensor.values import BAD_QUALITY, Fields, Value, to_number
+from fog_common.wire.data.readings import MIN_EPOCH_S
 
 MAX_PAYLOAD_BYTES: Final = 256 * 1024
 MAX_FIELDS: Final = 2048

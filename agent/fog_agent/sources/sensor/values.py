@@ -6,6 +6,7 @@ from math import isfinite, nan
 from typing import Final
 
 from fog_agent.sources.sensor.hexadecimal import HexText
+from fog_common.wire.data.readings import MAX_EPOCH_S, MIN_EPOCH_S, units_per_second
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_learning.data.requests.served_columns import BOOLEANS, convert_cells
 
@@ -15,9 +16,6 @@ Fields = dict[str, Value]
 
 BAD_QUALITY: Final = float("nan")
 """Replaces a value that its sender marks as bad. `is` tells it from other missing values."""
-MIN_EPOCH_S: Final = 1e9
-MAX_EPOCH_S: Final = 1e11
-"""A larger timestamp is in a smaller unit than seconds."""
 MISSING_WORDS: Final = frozenset(["", "nan", "-nan", "null", "n/a", "na", "unavailable"])
 _MISSING_NUMBER_WORDS: Final = MISSING_WORDS | {"none", "nil", "unknown", "undefined", "-", "--"}
 _TIME_COLUMN: Final = ServedColumn("time", "time")
@@ -45,10 +43,7 @@ def to_time(value: Value | None) -> float | None:
             return None
     if not isinstance(value, float) or not 0 <= value < MAX_EPOCH_S * 1e9:
         return None
-    for units_per_second in (1, 1e3, 1e6):
-        if value < MAX_EPOCH_S * units_per_second:
-            return value / units_per_second
-    return value / 1e9
+    return value / units_per_second(value)
 
 
 def is_timestamp(value: Value) -> bool:

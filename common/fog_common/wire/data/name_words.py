@@ -110,6 +110,11 @@ def faulty_values(name: str, counts: Mapping[str, int], is_declared: bool = Fals
     return named if len(named) < len(counts) else set()
 
 
+def names_state(words: str) -> bool:
+    """Whether a value says what a machine is doing, or that it has a fault."""
+    return is_fault_mark(words) or _OPERATING.fullmatch(words) is not None
+
+
 def names_time(words: str) -> bool:
     return _TIME_NAME.fullmatch(words) is not None
 

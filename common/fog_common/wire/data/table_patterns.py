@@ -28,6 +28,12 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The number of quantities if it is a long table, which has a row for each reading, and otherwise 0."""
     layout: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] = ()
     """The columns of a long table with the name and the value of each reading."""
+    machines: Annotated[int, Meta(ge=0, le=1 << 31)] = 0
+    """The number of machines that tags such as `pump-1.Current` name."""
+    qualities: Items[ShortStr] = ()
+    """The columns of a wide table that mark bad readings."""
+    on_change: Items[ShortStr] = ()
+    """The columns of a wide table that are written only when they change."""
     counters: Items[ShortStr] = ()
     """The quantities of a long table that only count, as a meter's total does."""
     steady_rows: Annotated[int, Meta(ge=0, le=MAX_STEADY_ROWS)] = 0

@@ -58,6 +58,10 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
     """The column with the readings of a long table."""
     time_partner: Text = ""
     """The column with the date if `time` has only the clock, or the reverse."""
+    changes_only: bool = False
+    """Whether an empty cell of a wide table stands for the reading before it, rather than for a missing one."""
+    machines_in_tags: bool = False
+    """Whether a name such as `pump-1.Current` gives the group and the quantity."""
 
     def with_period(self, period: float) -> Windowing:
         return replace(self, period=period)
@@ -82,9 +86,8 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
     def is_compatible_with(self, other: Windowing) -> bool:
         """Whether both cut their windows in the same way, from rows that are sampled at the same rate."""
         # Tables with different layouts may give the same windows.
-        cut, other_cut = (
-            replace(entry, period=0.0, label="", quantity=(), value="", time_partner="") for entry in (self, other)
-        )
+        layout = {"quantity": (), "value": "", "time_partner": "", "changes_only": False, "machines_in_tags": False}
+        cut, other_cut = (replace(entry, period=0.0, label="", **layout) for entry in (self, other))
         return cut == other_cut and is_same_rate(self.period, other.period)
 
     def __str__(self) -> str:

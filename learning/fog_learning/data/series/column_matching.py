@@ -1,16 +1,22 @@
-"""Finds a model's columns among the quantities of a sensor or a log, which may spell them differently."""
+"""Finds a model's columns among the quantities of a sensor or a log, which may spell them differently, or put
+the machine before them.
+"""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from fog_common.wire.data.name_words import split_words, suggests_measurement
 from fog_common.wire.data.recorded_tables import recorded_name
 
 _ENTITY_DOMAINS: Final = ("sensor", "binary_sensor", "switch", "number", "input_number", "input_boolean")
 """The first parts of Home Assistant's names for things that have one value."""
 _UNIT: Final = re.compile(r"\s*[(\[][^()\[\]]*[)\]]$")
+_FACET: Final = re.compile(r"(?i)[xyz]|l\d|pv|sp|op|cv|min|max|mean|avg|rms|val(ue)?|state|in|out")
+"""The end of a tag that names a side of one quantity, and not a quantity of a machine."""
 _EXACT, _RESPELLED, _SAME_ENDING = range(3)
 
 
@@ -104,3 +110,41 @@ def _entity_endings(column: str) -> set[str]:
     """Return the endings of a name such as `sensor.pump_1_flow`, in which Home Assistant puts the device first."""
     domain, _, entity = column.partition(".")
     return _endings(entity.replace("_", ".")) if domain in _ENTITY_DOMAINS else set()
+
+
+def are_numbered(names: Iterable[str]) -> bool:
+    """Whether names differ only in a number or in a last letter, as `pump-1` and `pump-2` do."""
+    return len({re.sub(r"\d+|\b\w$", "", split_words(name)) for name in names}) == 1
+
+
+def split_tags(tags: Collection[str], at_underscores: bool = True) -> dict[str, tuple[str, str]]:
+    """Return the machine and the quantity of tags such as `pump-1.Current`, or {} unless machines share quantities."""
+    for separator in (r"[./\\:]+", r"[./\\:_ ]+"):
+        for depth in range(8, 0, -1):
+            pairs = {tag: _split_at(tag, separator, depth) for tag in tags}
+            counts = Counter(quantity for machine, quantity in pairs.values() if machine)
+            shared = [pair for pair in pairs.values() if pair[0] and counts[pair[1]] > 1]
+            machines, quantities = {pair[0] for pair in shared}, {pair[1] for pair in shared}
+            if (
+                2 * len(shared) > len(tags)
+                and len(quantities) > 1
+                and not any(map(_FACET.fullmatch, quantities))
+                and not any(suggests_measurement(split_words(re.split(separator, name)[-1])) for name in machines)
+                and ("_" not in separator or (at_underscores and are_numbered(machines)))
+            ):
+                return pairs
+    return {}
+
+
+def _split_at(tag: str, separator: str, depth: int) -> tuple[str, str]:
+    cuts = [*re.finditer(separator, tag)]
+    return (tag[: cuts[depth - 1].start()], tag[cuts[depth - 1].end() :]) if len(cuts) >= depth else ("", tag)
+
+
+def split_tag(tag: str, quantities: Iterable[str]) -> tuple[str, str]:
+    """Return the machine and the quantity of a tag, for a model that knows these quantities."""
+    for quantity in sorted(quantities, key=len, reverse=True):
+        machine = tag.removesuffix(quantity).rstrip("./\\:_ ")
+        if tag == quantity or (tag.endswith(quantity) and machine + quantity != tag):
+            return machine, quantity
+    return "", tag

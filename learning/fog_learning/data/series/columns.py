@@ -1,8 +1,6 @@
 """Read the columns of a time series from a wide or a long table, and put its rows in order.
 
-A wide table has a column for each quantity. A long table has a row for each reading, and is always resampled to a wide
-one. `Windowing` holds the job's `data.windows` settings. The second argument of an error is the message that a node
-with private data reports instead of the first.
+A long table is always resampled to a wide one.
 """
 
 from __future__ import annotations
@@ -24,13 +22,16 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key, normalise_label
 from fog_learning.data.series import long_table
-from fog_learning.data.series.column_matching import ColumnMatcher
-from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
+from fog_learning.data.series.column_matching import ColumnMatcher, split_tag, split_tags
+from fog_learning.data.series.layout import LongLayout, find_layout, is_written_on_change, joined, names_tags
+from fog_learning.data.series.long_table import LongColumns, MixedValues, Readings
+from fog_learning.data.series.quality import bad_readings, bad_wide_readings, quality_columns, without
 from fog_learning.data.series.resampled_table import lost_row_warnings, resample_table
 from fog_learning.data.series.time_column import (
     check_not_ambiguous_digits,
     find_time_partner,
     has_remembered_format,
+    holds_times,
     join_date_and_clock,
     numbers_as_times,
     with_order_of_dates,
@@ -145,11 +146,24 @@ class _SeriesReader:
         free_positions = {name: position for name, position in self.positions.items() if name not in ordering_names}
         layout = None
         if self.windowing.time:
-            layout = long_table.find_long_layout(self.source, free_positions, self.options, self.windowing)
+            layout = long_table.find_long_columns(
+                self.source, free_positions, self.options, self.windowing, self._by_shape
+            )
         if layout is not None:
             return self._read_long(layout)
         self.positions |= {feature: free_positions[name] for name, feature in self._matches(free_positions).items()}
         return self._read_wide(list(free_positions))
+
+    def _by_shape(self, names: list[str]) -> LongLayout | None:
+        sample = self.source.sample()[0] if self.source.is_large() else self.source
+        probe = _SeriesReader(sample, self.options, self.windowing, self.purpose, self.keeps_missing)
+        try:
+            table, columns = probe._read_columns(dict.fromkeys(names))
+        except DataError:  # some quantities of a long table may have words
+            table, columns = probe._read_columns(dict.fromkeys(names, "word"))
+        time, group = probe._time_column(table, columns), columns.get(self.windowing.group)
+        assert time is not None
+        return find_layout({name: columns[name] for name in names}, time.values, group.values if group else None)
 
     # -- logs from another program than the training data --------------------------------------
 
@@ -159,8 +173,9 @@ class _SeriesReader:
             return windowing
         free = [name for name in self.positions if name not in self.options.features]
         if windowing.time and windowing.time not in self.positions:
-            time = next((name for name in free if names_time(split_words(name))), windowing.time)
-            windowing = replace_in_struct(windowing, time=time, time_partner="")
+            times = [name for name in free if names_time(split_words(name))]
+            times = times or [name for name in free if holds_times(*self.source.first_texts([self.positions[name]]))]
+            windowing = replace_in_struct(windowing, time=next(iter(times), windowing.time), time_partner="")
         if windowing.group not in self.positions:
             measured = _matched_features(free, self.options.features)
             groups = (name for name in free if names_series(split_words(name)) and name not in measured)
@@ -170,7 +185,7 @@ class _SeriesReader:
     def _may_name_series(self, name: str) -> bool:
         """A column `pump` may also hold a speed or a state, and `unit` the unit of each reading."""
         (texts,) = self.source.first_texts([self.positions[name]])
-        if name.lower() == "unit" and value_column(self.positions):
+        if name.lower() == "unit" and (value_column(self.positions) or any(map(names_tags, self.positions))):
             return False
         return 2 * len({*texts}) <= len(texts) and not any(text.lower() in BOOLEANS for text in texts)
 
@@ -193,18 +208,35 @@ class _SeriesReader:
 
     def _read_wide(self, names: list[str]) -> SeriesColumns:
         features = self._choose_features(names, self.positions)
-        label = self.windowing.label
-        table, columns = self._read_columns({label: self._label_kind} | dict.fromkeys(features))
+        marks = quality_columns([name for name in names if self._may_be_quality(name)], features)
+        kinds = dict.fromkeys(marks, "word") | {self.windowing.label: self._label_kind} | dict.fromkeys(features)
+        table, columns = self._read_columns(kinds)
+        time, group = self._time_column(table, columns), columns.get(self.windowing.group)
+        series = np.zeros(table.rows, int) if group is None else group.values
+        bad: dict[str, Array] = {}
+        qualities = []
+        for mark, quantities in marks.items():
+            is_bad = bad_wide_readings(mark, columns[mark], [columns[name] for name in quantities], series)
+            if is_bad.any():
+                bad |= {name: bad.get(name, False) | is_bad for name in quantities}
+                qualities.append(mark)
+        self._note_qualities(qualities)
+        features = tuple(name for name in features if name not in qualities)
         _check_feature_kinds(table, {name: columns[name] for name in features}, self.windowing)
-        time = self._time_column(table, columns)
-        group = columns.get(self.windowing.group)
-        values = {name: columns[name] for name in (*features, label) if name in columns}
+        is_marked = self._marked_rows(table, used=qualities)
+        values = {name: columns[name] for name in (*features, self.windowing.label) if name in columns}
+        if self.purpose == "training" and self.windowing.resampled:
+            changes_only = any(is_written_on_change(values[name], series) for name in features)
+            self.windowing = replace_in_struct(self.windowing, changes_only=changes_only)
         all_rows = np.arange(table.rows)
         readings = {name: Readings(all_rows, column) for name, column in values.items()}
-        is_marked = self._marked_rows(table)
         if self.windowing.resampled and time is not None:
+            for name in features:
+                is_bad = bad.get(name, np.zeros(table.rows, bool))
+                found = Readings(all_rows, without(values[name], is_bad) if name in bad else values[name])
+                readings[name] = found.where(~values[name].missing | is_bad) if self.windowing.changes_only else found
             return self._resample(table, time, group, readings, features, is_marked)
-        left_out = is_marked.copy()
+        left_out = np.logical_or.reduce([is_marked, *bad.values()])
         for name, column in self._without_error_codes(readings, time, group).items():
             left_out |= np.isinf(column.values) & np.isfinite(values[name].values)
             values[name] = column
@@ -212,7 +244,7 @@ class _SeriesReader:
 
     # -- long tables ---------------------------------------------------------------------------
 
-    def _read_long(self, layout: LongLayout) -> SeriesColumns:
+    def _read_long(self, layout: LongColumns) -> SeriesColumns:
         if self.options.private and not self.options.features:
             raise DataError(
                 public(
@@ -221,23 +253,27 @@ class _SeriesReader:
                 )
             )
         label_columns = self._label_columns()
-        kinds: dict[str, ColumnKind | None] = dict.fromkeys((*layout.quantity, *layout.tags), "word")
+        kinds: dict[str, ColumnKind | None] = dict.fromkeys((*layout.quantity, *layout.tags, *layout.codes), "word")
+        kinds |= dict.fromkeys(layout.more_values, "number")
         kinds |= dict.fromkeys(label_columns, self._label_kind)
         has_classes_among_values = self.options.labelled and not self.options.regression and not label_columns
         table, columns = self._read_long_columns(kinds, layout.value, has_classes_among_values)
-        if layout.quantity != self.windowing.quantity:
+        if self.purpose == "training" or layout.quantity != self.windowing.quantity:
             layout = long_table.with_naming_tags(layout, columns)
         self.windowing = replace_in_struct(self.windowing, resampled=True, quantity=layout.quantity, value=layout.value)
         time = self._time_column(table, columns)
         assert time is not None
         group = columns.get(self.windowing.group)
         rows_by_name = long_table.rows_by_quantity(table, [columns[name] for name in layout.quantity])
+        if not self.options.features:
+            kept = long_table.without_service_rows(rows_by_name, columns[layout.value].values, time.values)
+            wanted = (self.options.label, *self.options.ignore)
+            rows_by_name = {name: rows for name, rows in rows_by_name.items() if name in kept or name in wanted}
+        values, qualities = self._good_values(table, layout, columns)
         rows_by_name = self._under_the_jobs_names(rows_by_name)
+        if tags := self._split_tags(rows_by_name):
+            rows_by_name, group = long_table.by_machine(rows_by_name, tags, table.rows)
         rows_by_name |= {feature: rows_by_name[name] for name, feature in self._matches(rows_by_name).items()}
-        if quality := next((name for name in layout.tags if name.lower() == "quality"), None):
-            columns[layout.value] = long_table.without_bad_readings(columns[layout.value], columns[quality])
-            self.notes.append(f"{self.location}: readings whose {quality} is Bad count as missing")
-        values = MixedValues(table, layout.value, columns[layout.value], self.options)
         numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
         absent = [repr(name) for name in self.options.features if name not in numeric and name not in rows_by_name]
         if absent and self.purpose == "prediction" and not self.keeps_missing:
@@ -252,22 +288,56 @@ class _SeriesReader:
         ) as error:  # it lists names that come from the rows, so only its public form may travel unsealed
             raise type(error)(Problem(str(error), problem_of(error).public)) from None
         label = self.windowing.label
-        readings = {name: values.numbers(rows_by_name[name]) for name in features}
+        readings = {name: values.readings(rows_by_name[name]) for name in features}
         if self.purpose != "prediction":
-            tags = {name: columns[name] for name in layout.tags if name != quality}
+            tags = {name: columns[name] for name in layout.tags if name not in qualities}
             long_table.check_tags(self.location, tags, group, readings.values())
         if label in label_columns:
             readings[label] = Readings(np.arange(table.rows), columns[label])
         elif label in rows_by_name and label not in readings:
-            readings[label] = (values.numbers if self.options.regression else values.words)(rows_by_name[label])
+            readings[label] = (values.readings if self.options.regression else values.words)(rows_by_name[label])
         self._report_layout(layout, features, [name for name in rows_by_name if name not in (*numeric, label)])
         marks = {
             name: _held(marked_rows(name, values.words(rows).column, self.options), rows, time, group)
             for name, rows in rows_by_name.items()
             if not self.options.labelled and (name == self.options.label or may_mark_faults(split_words(name)))
         }
-        is_marked = self._marked_rows(table, marks, (*layout.quantity, layout.value, quality or ""))
+        is_marked = self._marked_rows(table, marks, (*layout.quantity, layout.value, *qualities))
         return self._resample(table, time, group, readings, features, is_marked)
+
+    def _good_values(
+        self, table: Table, layout: LongColumns, columns: Mapping[str, Column]
+    ) -> tuple[MixedValues, list[str]]:
+        """Return the values without those of bad quality, and the columns that have marked some."""
+        column = columns[layout.value]
+        for name in layout.more_values if column.kind == "number" else ():
+            column = Column("number", np.where(column.missing, columns[name].values, column.values))
+        values = MixedValues(table, layout.value, column, self.options)
+        names = [name for name in (*layout.tags, *layout.codes) if self._may_be_quality(name)]
+        if not names:
+            return values, []
+        series = joined(columns[name].values for name in (self.windowing.group, *layout.quantity) if name)
+        masks = {name: bad_readings(name, columns[name], values.numbers, series) for name in names}
+        if qualities := [name for name in names if masks[name].any()]:
+            column = without(column, np.logical_or.reduce([*masks.values()]))
+            values = MixedValues(table, layout.value, column, self.options)
+        self._note_qualities(qualities)
+        return values, qualities
+
+    def _split_tags(self, tags: Collection[str]) -> dict[str, tuple[str, str]]:
+        """Return the machine and the quantity of each tag that is used, for a model that learns each machine."""
+        features = self.options.features
+        if self.purpose != "training":
+            pairs = {tag: split_tag(tag, features) for tag in tags if self.windowing.machines_in_tags}
+            has_machines = any(machine for machine, _ in pairs.values())
+            return {tag: pair for tag, pair in pairs.items() if has_machines and pair[1] in features}
+        if not self.keeps_missing or self.windowing.group or any(name in tags for name in features):
+            return {}
+        pairs = split_tags([tag for tag in tags if tag not in self.options.ignore])
+        self.windowing = replace_in_struct(self.windowing, machines_in_tags=bool(pairs))
+        if pairs:
+            self.notes.append(f"{self.location}: the beginning of each tag names a machine, and the rest a quantity")
+        return pairs
 
     def _under_the_jobs_names(self, rows_by_name: dict[str, Array]) -> dict[str, Array]:
         """Rename the recorded quantities that the job or the model knows by an alias."""
@@ -300,13 +370,12 @@ class _SeriesReader:
                 pass
         return self._read_columns({**kinds, value: "word"})
 
-    def _report_layout(self, layout: LongLayout, features: Sequence[str], text_quantities: Sequence[str]) -> None:
+    def _report_layout(self, layout: LongColumns, features: Sequence[str], text_quantities: Sequence[str]) -> None:
         if self.options.features:
             return
-        unused = f"; not used: {format_column_names(layout.unused, 4)}" if layout.unused else ""
         self.notes.append(
             f"{self.location}: each name in {format_column_names(layout.quantity)} becomes a column "
-            f"with the readings in {layout.value} ({len(features)} columns){unused}"
+            f"with the readings in {layout.value} ({len(features)} columns)"
         )
         if left_out := [repr(name) for name in text_quantities if name not in self.options.ignore]:
             self.notes.append(
@@ -314,6 +383,21 @@ class _SeriesReader:
             )
 
     # -- steps for both ------------------------------------------------------------------------
+
+    def _may_be_quality(self, name: str) -> bool:
+        """The marks of faults in a log to replay are only a guess, and may turn out to be a quality."""
+        is_label = name in (self.options.label, self.windowing.label)
+        return name not in self.options.features and (
+            not is_label or (self.keeps_missing and self.purpose == "prediction")
+        )
+
+    def _note_qualities(self, names: Collection[str]) -> None:
+        if names:
+            self.notes.append(
+                f"{self.location}: readings that {format_column_names(names, 4)} marks as bad count as missing"
+            )
+        if self.windowing.label in names:
+            self.windowing = replace_in_struct(self.windowing, label="")
 
     def _choose_features(self, candidates: list[str], all_names: Collection[str]) -> tuple[str, ...]:
         """Return the features in the model's order, and record the label. `candidates` are the names that qualify."""
@@ -483,7 +567,10 @@ class _SeriesReader:
             lambda row: f"{self.location}, at {format_time(resampled.time, row)}",
         )
         left_out = np.logical_or.reduce([np.isinf(column.values) for column in resampled.columns.values()])
-        return self._in_order(new_table, resampled.time, resampled.group, resampled.columns, features, left_out)
+        result = self._in_order(
+            new_table, resampled.steady_time, resampled.group, resampled.columns, features, left_out
+        )
+        return replace(result, time=resampled.time)
 
     def _in_order(
         self,

@@ -1,8 +1,4 @@
-"""Tell the user how a time series became windows, and warn where the model would learn something else than is meant.
-
-A stretch, or run, is a sequence of rows without a gap in time. A group is one series, such as one machine's. The second
-argument of an error is the message that a node with private data reports instead of the first.
-"""
+"""Tell the user how a time series became windows, and warn where the model would learn something else than is meant."""
 
 from __future__ import annotations
 
@@ -16,6 +12,7 @@ from fog_common.wire.data.recorded_tables import SERIES_COLUMN
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import merged_labels_note
 from fog_learning.data.series.columns import SeriesColumns
+from fog_learning.data.series.layout import split_by
 from fog_learning.data.series.timeline import DOCS_HINT, format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.counters import counting_features
@@ -110,7 +107,7 @@ def _mixed_quantity_warnings(columns: SeriesColumns) -> list[str]:
     values = columns.features[value_name].values[columns.series.rows]
     present = ~np.isnan(values)
     values = values[present]
-    by_group = np.split(values, np.flatnonzero(np.diff(columns.series.groups[present])) + 1)
+    by_group = split_by(values, columns.series.groups[present])
     spreads = [found.std() for found in by_group if len(found) >= 10 and np.ptp(found)]
     if not spreads or values.std() <= _MAX_SPREAD_RATIO * min(spreads):
         return []

@@ -1,8 +1,4 @@
-"""Resample the readings of a file, by the rules of `resampling`, into a table with one row for each period.
-
-A group is one series, such as one machine's. A column of kind `word` holds text: its `values` are indices into its
-`words`, with -1 if missing.
-"""
+"""Resample the readings of a file, by the rules of `resampling`, into a table with one row for each period."""
 
 from __future__ import annotations
 
@@ -17,8 +13,9 @@ from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
 from fog_learning.data.series.resampling import resample_series
-from fog_learning.data.series.timeline import format_duration, round_period
+from fog_learning.data.series.timeline import HOUR_S, format_duration, round_period, undo_clock_changes
 from fog_learning.data.tables.column_roles import format_column_names
+from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
 
 Array = np.ndarray[Any, Any]
@@ -33,6 +30,8 @@ class ResampledTable:
     """The rows at the fixed period, sorted by group and time."""
 
     time: Column
+    steady_time: Column
+    """The same, but without going back at the end of summer time."""
     group: Column | None
     columns: dict[str, Column]
     period: float
@@ -74,13 +73,17 @@ def resample_table(
     has_time_and_group = ~time.missing & (groups >= 0)
     rows = np.flatnonzero(has_time_and_group)
     rows = rows[np.argsort(groups[rows], kind="stable")]
-    steps = np.diff(time.values[rows])
-    if np.count_nonzero(steps < 0) > np.count_nonzero(steps > 0):  # the file lists the newest row first
-        rows = rows[::-1]
+    rows = rows[oldest_first(time.values[rows])]
+    quantities = np.zeros(table.rows, np.int64)
+    for number, found in enumerate([*readings.values()][:features] if windowing.quantity else (), 1):
+        quantities[found.rows] = number
+    is_used = has_time_and_group & ((quantities > 0) | (not windowing.quantity))
+    changes = undo_clock_changes(table, time, np.where(is_used & time.is_local, groups, -1), quantities)
+    time = replace(time, values=changes.times)
     ranks = np.zeros(table.rows, np.int64)
     ranks[rows[np.lexsort((time.values[rows], groups[rows]))]] = np.arange(len(rows))
     timeline = _Timeline(time.values, groups, ranks)
-    readings = {name: _select(found, has_time_and_group[found.rows]) for name, found in readings.items()}
+    readings = {name: found.where(has_time_and_group[found.rows]) for name, found in readings.items()}
     feature_rows = {name: found.rows[~found.column.missing] for name, found in list(readings.items())[:features]}
     intervals = {name: timeline.intervals(quantity_rows) for name, quantity_rows in feature_rows.items()}
     period = windowing.period or _busiest_period(location, intervals, time)
@@ -89,7 +92,10 @@ def resample_table(
     ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
-    notes = [f"{location}: the readings are resampled to a row every {format_duration(period, time)}{chosen}"]
+    notes = [
+        f"{location}: the readings are resampled to a row every {format_duration(period, time)}{chosen}",
+        *changes.notes,
+    ]
     warnings = _stuck_warnings(location, timeline, feature_rows, intervals, gap)
     repeats = max((found == 0 for found in intervals.values()), key=np.count_nonzero)
     if repeats.any():
@@ -102,6 +108,7 @@ def resample_table(
         else:
             notes.append(note)
     return ResampledTable(
+        replace(time, values=changes.on_the_clock(ticks * period, row_groups) if period <= HOUR_S else ticks * period),
         replace(time, values=ticks * period),
         None if group is None else replace(group, values=row_groups),
         columns,
@@ -109,10 +116,6 @@ def resample_table(
         warnings,
         notes,
     )
-
-
-def _select(readings: Readings, mask: Array) -> Readings:
-    return Readings(readings.rows[mask], replace(readings.column, values=readings.column.values[mask]))
 
 
 def _busiest_period(location: object, intervals: Mapping[str, Array], time: Column) -> float:

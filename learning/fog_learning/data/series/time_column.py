@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.data.windows import Windowing, is_same_rate
+from fog_common.wire.data.readings import MIN_EPOCH_S, units_per_second
+from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
 from fog_learning.data.base import AmbiguousDataError, LoadOptions
-from fog_learning.data.series.timeline import measure_period
+from fog_learning.data.series.timeline import DAY_S, HOUR_S, measure_period
 from fog_learning.data.tables.reader import Column, TableFiles
 from fog_learning.data.tables.reader.digit_times import parse_digit_times, possible_digit_format
 from fog_learning.data.tables.reader.field_values import is_missing
-from fog_learning.data.tables.reader.times import is_clock, is_date, parse_timestamp_as
+from fog_learning.data.tables.reader.times import is_clock, is_date, is_time, parse_timestamp_as
 
-_MIN_EPOCH_SECONDS: Final = 1e9
-"""Resampling takes numbers from this one on, which is in the year 2001, for times since 1970."""
+Array = np.ndarray[Any, Any]
+
 _SPREADSHEET_DAYS: Final = (36_526, 54_789)
 """The numbers that spreadsheets give to the days from 2000 to 2050."""
+_SPREADSHEET_1970: Final = 25_569
+_UNIT_PREFIXES: Final = {1: "", 1e3: "milli", 1e6: "micro", 1e9: "nano"}
 
 
 def find_time_partner(
@@ -57,6 +59,10 @@ def find_time_partner(
     groups = texts.get(windowing.group, [""] * len(times))
     days = set(zip(groups, times, strict=True))
     return partner if len(days) < len(set(zip(groups, times, texts[partner], strict=True))) else ""
+
+
+def holds_times(texts: list[str]) -> bool:
+    return _all_are(is_time, texts)
 
 
 def _all_are(is_kind: Callable[[str], bool], texts: list[str]) -> bool:
@@ -106,33 +112,49 @@ def with_order_of_dates(source: TableFiles, positions: Collection[int], known: T
 def join_date_and_clock(one: Column, other: Column) -> Column:
     """Add a column of dates and one of times of day, in either order."""
     conventions = common_conventions((one.conventions, other.conventions))
-    return Column("time", one.values + other.values, conventions=conventions)
+    return Column("time", one.values + other.values, conventions=conventions, is_local=one.is_local and other.is_local)
 
 
 def numbers_as_times(time: Column, windowing: Windowing) -> tuple[Column, str | None]:
     """Read a time column of plain numbers as timestamps if they are. Return it with a note on what was decided."""
     if time.kind != "number":
         return time, None
-    if parsed := parse_digit_times(time.values):
-        seconds, time_format = parsed
-        if not windowing.resampled and _is_measured_in_digits(time, seconds, windowing):
-            return time, (
-                f"the times look like dates, but are taken as plain numbers; "
-                f'set data.format.time_format: "{time_format}" to read them as times, with data.windows.gap in seconds'
-            )
-        conventions = TableConventions(time_format=time_format)
-        return Column("time", seconds, conventions=conventions), f"the digits are read as times ({time_format})"
-    if windowing.resampled and np.nanmin(time.values, initial=np.inf) >= _MIN_EPOCH_SECONDS:
-        from fog_learning.data.tables.reader.typed import to_epoch_seconds  # imports pyarrow, which only tables need
+    found, note = read_numbers_as_times(time.values)
+    is_epoch = found is not None and not found.is_local
+    if found is not None and windowing.resampled and (is_epoch or found.conventions):
+        return found, note
+    if found is None or (is_epoch and possible_digit_format(time.values)):
+        possible_format = possible_digit_format(time.values)
+        return time, possible_format and f"the times are taken as plain numbers; {_digit_remedy(possible_format)}"
+    if not _is_measured_in_numbers(time, found.values, windowing):
+        return found, note
+    if not found.conventions:
+        return time, None
+    return time, (
+        "the times look like dates, but are taken as plain numbers; set data.format.time_format: "
+        f'"{found.conventions.time_format}" to read them as times, with data.windows.gap in seconds'
+    )
 
-        seconds, note = to_epoch_seconds(time.values)
-        return replace(time, kind="time", values=seconds), note or None
-    if possible_format := possible_digit_format(time.values):
-        return time, f"the times are taken as plain numbers; {_digit_remedy(possible_format)}"
-    present = time.values[~time.missing]
-    if (present % 1).any() and _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]:
-        return time, "the times are taken as plain numbers; if a spreadsheet has saved them, format its cells as dates"
-    return time, None
+
+def read_numbers_as_times(numbers: Array) -> tuple[Column | None, str | None]:
+    """Return the times that numbers stand for, if any: digits of a date, a time since 1970, or a spreadsheet's days."""
+    if parsed := parse_digit_times(numbers):
+        seconds, time_format = parsed
+        column = Column("time", seconds, conventions=TableConventions(time_format=time_format), is_local=True)
+        return column, f"the digits are read as times ({time_format})"
+    present = numbers[~np.isnan(numbers)]
+    if present.min() >= MIN_EPOCH_S:
+        units = units_per_second(float(np.median(present)))
+        note = f"the times are read as {_UNIT_PREFIXES[units]}seconds since 1970"
+        return Column("time", numbers / units), note if units > 1 else None
+    # Seconds of that size would have round fractions, and a step that makes no sense in days.
+    step_s = measure_period(np.diff(np.unique(present))) * DAY_S
+    has_odd_fractions = (abs(present * 1000 - np.round(present * 1000)) > 1e-4).any()
+    is_in_range = _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]
+    if is_in_range and has_odd_fractions and step_s < 1.1 * HOUR_S:
+        seconds = np.round((numbers - _SPREADSHEET_1970) * DAY_S, 0 if step_s > 2 else 3)
+        return Column("time", seconds, is_local=True), "the times are read as the days of a spreadsheet"
+    return None, None
 
 
 def check_not_ambiguous_digits(location: object, name: str, time: Column) -> None:
@@ -148,11 +170,12 @@ def _digit_remedy(time_format: str) -> str:
     return f'if they spell dates, set data.format.time_format, for example to "{time_format}"'
 
 
-def _is_measured_in_digits(time: Column, seconds: np.typing.NDArray[np.float64], windowing: Windowing) -> bool:
-    """Whether the job's `gap`, or the period of a trained model, may be in the unit of the digits."""
-    if windowing.gap or not windowing.period:
+def _is_measured_in_numbers(time: Column, seconds: Array, windowing: Windowing) -> bool:
+    """Whether the job's `gap`, or the period of a trained model, may be in the unit of the numbers as they stand."""
+    if not windowing.period:
         return bool(windowing.gap)
-    digit_period, true_period = (
-        measure_period(np.diff(np.unique(values[~time.missing]))) for values in (time.values, seconds)
+    as_they_stand, as_seconds = (
+        abs(np.log(measure_period(np.diff(np.unique(values[~time.missing]))) / windowing.period + 1e-30))
+        for values in (time.values, seconds)
     )
-    return is_same_rate(digit_period, windowing.period) and not is_same_rate(true_period, windowing.period)
+    return bool(as_they_stand < as_seconds - np.log(MAX_PERIOD_RATIO))

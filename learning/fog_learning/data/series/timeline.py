@@ -1,17 +1,11 @@
-"""Order the rows of a table as time series, and find their gaps and the positions of windows.
-
-A window is one example for the model, made of consecutive rows without a gap. `Windowing` holds the job's
-`data.windows` settings: the `length` of a window, the names of the `time` and `group` columns, and optionally `gap`,
-the longest allowed time between two rows. The period is the usual time between two rows. Where an error has a second
-message, a node with private data reports that one instead.
-"""
+"""Order the rows of a table as time series, and find their gaps and the positions of windows."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import floor, log10
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -19,11 +13,13 @@ from fog_common.disclosure import Problem
 from fog_common.wire.data.windows import GAP_PERIODS, MAX_PERIOD_RATIO, Windowing, is_same_rate
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import natural_sort_key
+from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
 
 Array = np.ndarray[Any, Any]
 
 HOUR_S: Final = 3600
+DAY_S: Final = 86_400
 _CLOCK_CHANGE_MONTHS: Final = (4, 9, 10, 11)
 """The months in which summer time may end, in either hemisphere."""
 _ROUND_PERIODS_S: Final = (
@@ -103,18 +99,13 @@ def build_series(
         has_time_and_group &= ~column.missing
     rows = np.flatnonzero(has_time_and_group)
     notes = []
-    # A text column holds its distinct texts in `words`, and for each row an index into them in `values`.
     groups = np.zeros(table.rows, np.int64) if group is None else _group_ranks(group.words)[group.values]
     rows = rows[np.argsort(groups[rows], kind="stable")]
     original_time = time
     if time is not None and original_time is not None:  # the second test is only for the type checker
-        time, clock_changes = _without_summer_time(table, rows, groups, time)
-        if clock_changes:
-            notes.append(
-                f"{table.locate_row(clock_changes[0])}: "
-                "the clock goes back by an hour, as when summer time ends, so the hour from "
-                f"{format_time(original_time, clock_changes[0])!r} is repeated; the rows keep their order"
-            )
+        changes = undo_clock_changes(table, time, groups)
+        time = replace(time, values=changes.times)
+        notes += changes.notes
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
         out_of_order = (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)
         if out_of_order.any():
@@ -159,11 +150,13 @@ def build_series(
 
 
 def format_time(time: Column, row: int) -> str:
-    """Write the time of a row: a timestamp as ISO 8601 in UTC, a number as it is."""
+    """Write the time of a row: a timestamp as ISO 8601, in UTC unless it is local, and a number as it is."""
     value = float(time.values[row])
     if time.kind != "time":  # the column holds plain numbers, not timestamps
         return str(int(value)) if value.is_integer() else repr(value)
-    return str(np.datetime64(round(value * 1e6), "us")).removesuffix("000").removesuffix(".000") + "Z"
+    return str(np.datetime64(round(value * 1e6), "us")).removesuffix("000").removesuffix(".000") + "Z" * (
+        not time.is_local
+    )
 
 
 def _group_ranks(group_names: Sequence[str]) -> Array:
@@ -172,56 +165,77 @@ def _group_ranks(group_names: Sequence[str]) -> Array:
     return np.array([*map(rank.__getitem__, group_names), -1], np.int64)
 
 
-def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column) -> tuple[Column, list[int]]:
-    """Undo the backward jump of a local clock at the end of summer time.
+class ClockChanges(NamedTuple):
+    """The times of a table as if its clock had never been put back."""
 
-    Sorting would otherwise interleave the two repeated hours. Only the file's order tells them apart, so the rows must
-    otherwise be in order, oldest or newest first. `rows` is sorted by group, then as in the file.
+    times: Array
+    starts: list[tuple[float, Array]]
+    """For each change, the first of these times that is an hour ahead of the clock, and the groups that it is in."""
+    notes: list[str]
 
-    Return the corrected times, and the first row after each jump.
+    def on_the_clock(self, times: Array, groups: Array) -> Array:
+        return times - sum(HOUR_S * ((times >= start) & np.isin(groups, changed)) for start, changed in self.starts)
+
+
+def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Array | int = 0) -> ClockChanges:
+    """Undo the backward jump of a local clock at the end of summer time. Rows of the group -1 are not looked at.
+
+    Sorting would otherwise interleave the two repeated hours. Only the file's order tells them apart, so the rows of
+    each quantity must otherwise be in order, oldest or newest first. If they are sorted by the clock, the second of
+    two rows with one time is the later.
     """
-    time_deltas = np.diff(time.values[rows])
-    contiguous = np.diff(groups[rows]) == 0
-    if time.kind != "time" or not contiguous.any():
-        return time, []
-    median_delta = float(np.median(time_deltas[contiguous]))
-    if median_delta < 0:  # the file lists the newest row first
-        rows = rows[::-1]
-        time_deltas = -time_deltas[::-1]
-        contiguous = contiguous[::-1]
-        median_delta = -median_delta
-    times = time.values[rows]
-    shifts = np.zeros(len(rows))
-    is_an_hour_short = abs(time_deltas + HOUR_S - median_delta) <= HOUR_S / 12  # within five minutes
-    is_clock_change = contiguous & (time_deltas > -HOUR_S) & ((time_deltas < 0) | is_an_hour_short)
-    # Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday.
-    seconds_since_sunday = (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S)
-    is_clock_change &= seconds_since_sunday < 4 * HOUR_S
-    months = times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
-    is_clock_change[is_clock_change] = np.isin(months, _CLOCK_CHANGE_MONTHS)
-    is_clock_change |= contiguous & repeated_hours(times, median_delta)
-    if (contiguous & (time_deltas < 0) & ~is_clock_change).any():
-        return time, []
-    for index in (np.flatnonzero(is_clock_change) + 1).tolist():
-        first = index - 1
-        while first and contiguous[first - 1] and time_deltas[first - 1] >= 0 and times[first - 1] >= times[index]:
-            first -= 1
-        # Positions `first` to `index - 1` hold the times that come again. Take as many rows after the jump.
-        repeated = rows[index : 2 * index - first]
-        if not _rows_differ(table, rows[first : first + len(repeated)], repeated).any():  # duplicates, not a new hour
-            return time, []
-        shifts[index] = HOUR_S
-    if not shifts.any():
-        return time, []
-    values = time.values.copy()
-    values[rows] += shifts.cumsum()
-    return replace(time, values=values), sorted(rows[shifts > 0].tolist())
+    changes = ClockChanges(time.values, [], [])
+    rows = np.flatnonzero((groups >= 0) & ~time.missing)
+    if time.kind != "time" or len(rows) < 2:
+        return changes
+    series = groups * (np.max(quantities) + 1) + quantities
+    rows = rows[np.argsort(series[rows], kind="stable")]
+    rows = rows[oldest_first(time.values[rows])]
+    times, series = time.values[rows], series[rows]
+    steps = np.where(np.diff(series) == 0, np.diff(times), np.nan)
+    if not (steps > 0).any():
+        return changes
+    period = float(np.median(steps[steps > 0]))
+    is_night = _is_night_of_change(times[1:])
+    is_hour_short = abs(steps + HOUR_S - period) <= HOUR_S / 12  # within five minutes
+    is_jump = is_night & (steps > -HOUR_S) & ((steps < 0) | (is_hour_short & (steps != 0)))
+    # A step back by just an hour in the middle of a log counts on whatever date.
+    is_jump |= (steps < 0) & (abs(steps + HOUR_S - period) <= period / 2) & (times[1:] > times[0])
+    if disorder := np.count_nonzero((steps < 0) & ~is_jump):
+        is_jump &= is_hour_short & (100 * disorder < len(steps))
+    is_twin = is_night & (steps == 0) & (2 * np.count_nonzero(is_night & (steps == 0)) > np.count_nonzero(steps == 0))
+    places = np.flatnonzero(is_jump | is_twin) + 1
+    days = times[places] // DAY_S
+    for day in np.unique(days):
+        found = places[days == day]
+        jumps, first, last = found[is_jump[found - 1]], times[found].min(), times[found - 1].max()
+        repeated = np.flatnonzero((times >= first) & (times <= last))
+        repeated = repeated[np.lexsort((times[repeated], series[repeated]))]
+        pairs = np.flatnonzero((np.diff(times[repeated]) == 0) & (np.diff(series[repeated]) == 0))
+        are_copies = len(pairs) and not _rows_differ(table, rows[repeated[pairs]], rows[repeated[pairs + 1]]).any()
+        if are_copies or not (len(jumps) or abs(last - first + period - HOUR_S) <= HOUR_S / 12):
+            continue
+        changed = np.unique(groups[rows[found]])
+        is_later = (time.values > last) & np.isin(groups, changed)
+        is_later[rows[jumps if len(jumps) else found]] = True
+        for place in jumps.tolist():
+            is_later[rows[place:][series[place:] == series[place]]] = True
+        changes = changes._replace(times=changes.times + HOUR_S * is_later)
+        changes.starts.append((changes.times[is_later].min(), changed))
+        row = int(rows[found].min())
+        changes.notes.append(
+            f"{table.locate_row(row)}: the clock goes back by an hour, as when summer time ends, "
+            f"so the hour from {format_time(time, row)!r} is repeated; the rows keep their order"
+        )
+    return changes
 
 
-def repeated_hours(times: Array, period: float) -> Array:
-    """Return for each step whether it goes back by just an hour in the middle of a log, on whatever date."""
-    steps = np.diff(times)
-    return np.asarray((steps < 0) & (abs(steps + HOUR_S - period) <= period / 2) & (times[1:] > times[0]))
+def _is_night_of_change(times: Array) -> Array:
+    """Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday."""
+    is_night = (times - 3 * DAY_S) % (7 * DAY_S) < 4 * HOUR_S
+    months = times[is_night].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
+    is_night[is_night] = np.isin(months, _CLOCK_CHANGE_MONTHS)
+    return np.asarray(is_night)
 
 
 def _rows_differ(table: Table, one: Array, other: Array) -> Array:

@@ -2,25 +2,37 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.name_words import names_series, split_words
+from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
+from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.data.series.timeline import HOUR_S, repeated_hours
+from fog_learning.data.series.column_matching import split_tags
+from fog_learning.data.series.layout import (
+    as_numbers,
+    changes_as_time_returns,
+    find_layout,
+    has_repeats,
+    is_written_on_change,
+    joined,
+    split_by,
+    varies_within,
+)
+from fog_learning.data.series.quality import bad_readings, bad_wide_readings, quality_columns
+from fog_learning.data.series.time_column import read_numbers_as_times
+from fog_learning.data.series.timeline import DAY_S, HOUR_S, undo_clock_changes
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
 from fog_learning.data.tables.counters import counting_features, oldest_first
-from fog_learning.data.tables.long_layout import quantity_columns, value_column
-from fog_learning.data.tables.reader import Column
-from fog_learning.data.tables.reader.field_values import detect_decimal_marks, parse_number
+from fog_learning.data.tables.reader import Column, Table
 
 Array = np.ndarray[Any, Any]
 
-DAY_S: Final = 86_400
 MAX_EXAMINED_ROWS: Final = 200_000
 MAX_EXAMINED_SIGNALS: Final = 32
 MAX_GROUP_CANDIDATES: Final = 8
@@ -38,27 +50,45 @@ MAX_SWING_CORRELATION: Final = -0.3
 MAX_HALF_SWING_ROWS: Final = 8
 MAX_FAST_PERIOD_S: Final = 0.05
 """At such rates, noise that makes up much of a signal counts as a vibration too."""
+_NO_TIME: Final = re.compile(r"\b(id|no|nr|num|number|serial|total|count\w*|bytes)\b")
 
 
 def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> SeriesPattern | None:
     """Return the pattern of a time series, or None if the rows have no times or are independent of each other."""
-    time_names = [name for name, role in roles.items() if role == "time" and name != source.label]
+    free = {name: column for name, column in source.columns.items() if name != source.label}
+    time_names = [name for name in free if roles[name] == "time"]
+    time_names = time_names or [name for name in free if _holds_times(name, free[name], roles[name])][:1]
     if not time_names:
         return None
-    time, times = _times(source, time_names)
-    if source.columns[time].kind == "time":  # reading the series will undo them too
-        times = times + HOUR_S * np.append(0, repeated_hours(times, float(np.median(np.diff(times)))).cumsum())
-    layout = _long_layout(source, roles)
-    quantity = source.columns[layout[0]].values if layout else np.zeros(source.rows, np.int32)
+    roles = {**roles, **dict.fromkeys(time_names, "time")}
+    free = {name: column for name, column in free.items() if name not in time_names}
+    time, clock = _times(source, time_names)
     is_recorded = is_recorded_table(list(source.columns)) and source.label != SERIES_COLUMN
+    found = find_layout(free, clock.values)
+    layout = (*found.quantity, found.value) if found else ()
+    if layout and (timestamps := [name for name in time_names if source.columns[name].kind == "time"]):
+        time, clock = _times(source, timestamps)  # a number beside them is the same in the logger's own unit
+    quantity = joined([source.columns[layout[0]].values]) if layout else np.zeros(source.rows, np.int32)
+    times = _steady_times(source, clock, quantity)
+    qualities = _qualities(free, layout, quantity)
+    roles = {**roles, **dict.fromkeys(qualities, "empty")}
     group = SERIES_COLUMN if is_recorded else _find_group(source, roles, times, quantity, layout)
-    series = _joined(quantity, source.columns[group].values) if group else quantity
-    has_usable_times = bool(layout) or not _has_repeats(times, series)
+    series = joined([source.columns[group].values, quantity]) if group else quantity
+    on_change = [
+        name
+        for name, column in free.items()
+        if not layout
+        and name not in qualities
+        and not may_mark_faults(split_words(name))
+        and is_written_on_change(column, series)
+    ]
+    roles = {**roles, **dict.fromkeys(on_change, "measurement")}
+    has_usable_times = bool(layout) or not has_repeats(times, series)
     order = np.lexsort((times, series)) if has_usable_times else np.arange(source.rows)
     order = order[np.isfinite(times[order])]
 
     # A long table is resampled at the rate of its busiest quantity.
-    busiest = order[quantity[order] == np.bincount(quantity.clip(0)).argmax()][:MAX_EXAMINED_ROWS]
+    busiest = order[quantity[order] == np.bincount(quantity).argmax()][:MAX_EXAMINED_ROWS]
     steps = np.diff(times[busiest])
     is_same_series = np.diff(series[busiest]) == 0
     forward_steps = steps[is_same_series & (steps > 0)]
@@ -70,62 +100,96 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
 
     signals = _signals(source, roles, layout, order, quantity)
     is_smooth = any(_correlation(signal[1:], signal[:-1]) > MIN_NEIGHBOUR_CORRELATION for signal in signals)
-    if not (layout or is_smooth or (is_even and has_usable_times)):
+    if not (layout or on_change or is_smooth or (is_even and has_usable_times)):
         return None
-    if is_even and not layout and _skips_readings(steps / period, is_same_series):
+    if is_even and not layout and (on_change or _skips_readings(steps / period, is_same_series)):
         is_even = False  # so that the rows are resampled
     is_break = ~is_same_series | (steps > (1.5 if is_even and not layout else 30) * period)
+    steady_rows = _usual_run(is_break, by_rows=True)  # a few dropouts do not count
     if roles.get(source.label) == "category":
-        is_break |= np.diff(source.columns[source.label].values[busiest]) != 0
-    is_fast = source.columns[time].kind == "time" and (period <= MAX_FAST_PERIOD_S or not has_usable_times)
+        is_new = ~is_same_series | (np.diff(source.columns[source.label].values[busiest]) != 0)
+        steady_rows = (
+            _usual_run(is_break | is_new, by_rows=True) if is_recorded else min(steady_rows, _usual_run(is_new))
+        )
+    tags = source.columns[layout[0]].words if layout and not group else ()
+    is_fast = clock.kind == "time" and (period <= MAX_FAST_PERIOD_S or not has_usable_times)
     return SeriesPattern(
         time=time if has_usable_times else "",
         group=group,
         period=float(f"{period:.3g}") if has_usable_times else 0.0,
         is_even=is_even or not has_usable_times,
-        quantities=len(source.columns[layout[0]].words) if layout else 0,
+        quantities=int(quantity.max()) + 1 if layout else 0,
+        machines=len({machine for machine, _ in split_tags(tags).values()}),
+        qualities=() if layout else qualities,
+        on_change=tuple(on_change),
         layout=layout,
         counters=_counting_quantities(source, layout, oldest_first(times)) if layout else (),
-        steady_rows=_usual_run(is_break, by_rows=is_recorded),
+        steady_rows=steady_rows,
         vibrates=2 * sum(_vibrates(signal, is_fast) for signal in signals) > len(signals),
         oscillates=2 * sum(_vibrates(signal, is_fast=False) for signal in signals) > len(signals),
     )
 
 
-def _times(source: DatasetColumns, names: list[str]) -> tuple[str, Array]:
+def _holds_times(name: str, column: Column, role: ColumnRole) -> bool:
+    """Whether numbers under whatever name are times of these decades, which mostly go one way."""
+    words = split_words(name)
+    if column.kind != "number" or role not in ("identifier", "measurement") or suggests_measurement(words):
+        return False
+    values = column.values[:MAX_EXAMINED_ROWS]
+    if _NO_TIME.search(words) or column.missing.any() or (np.diff(values[oldest_first(values)]) < 0).mean() > 0.1:
+        return False
+    found, _ = read_numbers_as_times(values)
+    return found is not None and found.values.min() > MIN_EPOCH_S and found.values.max() < 2.5 * MIN_EPOCH_S
+
+
+def _times(source: DatasetColumns, names: list[str]) -> tuple[str, Column]:
     """Return the column that orders the rows, and its times. A date is joined with a clock beside it."""
     values = {name: source.columns[name].values for name in names}
     timestamps = [name for name in names if source.columns[name].kind == "time"]
     clocks = [name for name in timestamps if np.nanmax(np.abs(values[name])) <= DAY_S]
     dates = [name for name in timestamps if name not in clocks and not np.nansum(values[name] % DAY_S)]
     if clocks and dates:
-        return clocks[0], values[clocks[0]] + values[dates[0]]
+        return clocks[0], Column("time", values[clocks[0]] + values[dates[0]])
     finest = max(timestamps + names, key=lambda name: len(np.unique(values[name][:MAX_EXAMINED_ROWS])))
-    return finest, values[finest]
+    column = source.columns[finest]
+    return finest, column if column.kind == "time" else read_numbers_as_times(column.values)[0] or column
 
 
-def _long_layout(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> tuple[str, ...]:
-    """Return the columns with the name and the value of each reading, or () for a wide table."""
-    names = [name for name in roles if name != source.label]
-    value = value_column(names)
-    quantities = quantity_columns(name for name in names if source.columns[name].kind == "word")
-    if not value or not quantities:
-        return ()
-    has_other_measurements = any(roles[name] == "measurement" for name in names if name != value)
-    return () if has_other_measurements and quantities[0] != "entity_id" else (quantities[0], value)
+def _steady_times(source: DatasetColumns, clock: Column, quantity: Array) -> Array:
+    """Undo the end of summer time, as reading the series will. Where the time begins anew, so does a series."""
+    direction = oldest_first(clock.values).step
+    stretches = np.cumsum(np.diff(clock.values, prepend=np.nan) * direction <= -HOUR_S)
+    table = Table(source.rows, dict(enumerate(source.columns.values())), str)
+    return undo_clock_changes(table, clock, stretches, quantity).times
+
+
+def _qualities(columns: Mapping[str, Column], layout: tuple[str, ...], quantity: Array) -> tuple[str, ...]:
+    """Return the columns that mark some readings as bad."""
+    if not layout:
+        marks = quality_columns(columns, [name for name, column in columns.items() if column.kind == "number"])
+        return tuple(
+            name
+            for name, marked in marks.items()
+            if bad_wide_readings(name, columns[name], [columns[each] for each in marked], quantity).any()
+        )
+    values = as_numbers(columns[layout[1]])
+    others = [name for name in columns if name not in layout]
+    return tuple(
+        name for name in others if values is not None and bad_readings(name, columns[name], values, quantity).any()
+    )
 
 
 def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...], direction: slice) -> tuple[str, ...]:
-    names, column = (source.columns[name] for name in layout)
-    values = column.values
-    if column.kind == "word":  # some quantities have words, and the last entry is for the index -1 of a missing one
-        decimal = "," if detect_decimal_marks(column.words) == {","} else "."
-        values = np.array([*(parse_number(word, decimal) for word in column.words), None], np.float64)[values]
-    order = np.argsort(names.values, kind="stable")
-    _, *readings = np.split(values[order], np.searchsorted(names.values[order], np.arange(len(names.words))))
-    columns = ({name: Column("number", each[direction])} for name, each in zip(names.words, readings, strict=True))
-    counters = [name for each in columns for name in counting_features(each) if len(name) <= MAX_NAME_CHARS]
-    return tuple(counters[:MAX_ITEMS])
+    names, values = source.columns[layout[0]], as_numbers(source.columns[layout[1]])
+    if values is None:
+        return ()
+    counters = []
+    for rows in split_by(np.flatnonzero(~names.missing), names.values[~names.missing]):
+        code = int(names.values[rows[0]])
+        counters += counting_features(
+            {names.words[code] if names.words else str(code): Column("number", values[rows][direction])}
+        )
+    return tuple(name for name in counters if len(name) <= MAX_NAME_CHARS)[:MAX_ITEMS]
 
 
 def _find_group(
@@ -135,37 +199,25 @@ def _find_group(
     free = [
         name for name, role in roles.items() if role not in ("time", "empty") and name not in (source.label, *layout)
     ]
+    if layout:  # not a unit or a description, which goes with the tag
+        free = [
+            name for name in free if varies_within(source.columns[name].values, quantity) or roles[name] == "constant"
+        ]
     named = [name for name in free if names_series(split_words(name))]
-    if _has_repeats(times, quantity):
+    if has_repeats(times, quantity):
         candidates = [name for name in free if name in named or roles[name] in ("category", "identifier")]
     else:  # a number in a column `pump` may be its speed
         candidates = [name for name in named if source.columns[name].kind == "word" or roles[name] == "identifier"]
         if source.all_rows:  # a sample may lack the rows whose times repeat
-            candidates += [name for name in free if _changes_as_time_returns(source.columns[name].values, times)]
+            candidates += [name for name in free if changes_as_time_returns(source.columns[name].values, times)]
     # Words come first, because a whole number that differs between machines may be a reading.
     candidates.sort(key=lambda name: (name not in named, source.columns[name].kind != "word"))
     for name in candidates[:MAX_GROUP_CANDIDATES]:
         values = source.columns[name].values
         has_long_series = source.rows >= MIN_SERIES_ROWS * len(np.unique(values))
-        if has_long_series and not _has_repeats(times, _joined(quantity, values)):
+        if has_long_series and not has_repeats(times, joined([values, quantity])):
             return name
     return ""
-
-
-def _changes_as_time_returns(values: Array, times: Array) -> bool:
-    changes = np.diff(values) != 0
-    return bool(changes.any() and (np.diff(times)[changes] < 0).all())
-
-
-def _joined(quantity: Array, group: Array) -> Array:
-    """Return a number for each pair of a quantity and a group."""
-    return np.asarray(np.unique(group, return_inverse=True)[1] * (int(quantity.max()) + 2) + quantity)
-
-
-def _has_repeats(times: Array, series: Array) -> bool:
-    """Whether more than a few rows of one series have the same time."""
-    order = np.lexsort((times, series))
-    return bool(((np.diff(times[order]) == 0) & (np.diff(series[order]) == 0)).mean() > 0.05)
 
 
 def _signals(

@@ -1,8 +1,4 @@
-"""Recognise a long table by the names of its columns.
-
-A long table has one row for each reading: its time, the name of the quantity, and the value. Home Assistant, InfluxDB
-and most historians export that form. A wide table has a column for each quantity instead.
-"""
+"""The usual names of the columns of a long table. They break ties where `series.layout` cannot tell by the shape."""
 
 from __future__ import annotations
 

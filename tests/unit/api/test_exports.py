@@ -1,0 +1,275 @@
+"""What `fogctl train` and `predict` make of a historian's export, whatever its columns are called."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data import LoadOptions
+from fog_learning.data.job_options import load_options
+from fog_learning.data.series.column_matching import split_tags
+from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
+from fog_learning.data.series.timeline import format_time
+from fog_learning.validation.job_reader import job_from
+from foglearn.training import choose_local_job
+
+START = datetime(2026, 3, 16)
+MINUTES = 240
+OUTAGE = range(80, 100)
+LEVELS = {"FT1": (90, 1.5), "P_ein": (2.4, 0.05), "Öl": (55, 0.4)}
+UNITS = {"FT1": "l/min", "P_ein": "bar", "Öl": "K"}
+NOISE = np.random.default_rng(0).normal(size=(MINUTES, 3))
+
+
+def value(minute: int, tag: str) -> float:
+    level, spread = LEVELS[tag]
+    return round(level + spread * NOISE[minute, [*LEVELS].index(tag)], 3)
+
+
+def epoch(time: datetime, units: int = 1) -> int:
+    return int(time.replace(tzinfo=UTC).timestamp()) * units
+
+
+def days(time: datetime) -> float:
+    return (time - datetime(1899, 12, 30)).total_seconds() / 86_400
+
+
+def write(folder: Path, header: str, lines) -> Path:
+    (folder / "log.csv").write_text("\n".join([header, *lines, ""]))
+    return folder / "log.csv"
+
+
+def read(file: Path, options: LoadOptions, windowing: Windowing, purpose) -> SeriesColumns:
+    return read_open_series(open_series([file], options, windowing), options, windowing, purpose, keeps_missing=True)
+
+
+def trained_and_replayed(file: Path) -> list[SeriesColumns]:
+    job = job_from(choose_local_job(str(file), task="anomalies").job)
+    assert job.model["name"] == "baseline"
+    options = load_options(job, job.data)
+    trained = read(file, options, options.windows, "training")
+    later = LoadOptions(features=tuple(trained.features), labelled=False)
+    return [trained, read(file, later, trained.windowing, "prediction")]
+
+
+def assert_is_the_pump(file: Path, names=tuple(LEVELS), has_outage: bool = True) -> None:
+    for columns in trained_and_replayed(file):
+        assert columns.group is None and {*columns.features} == {*names}
+        minutes = ((columns.time.values - epoch(START)) / 60).tolist()
+        expected = [minute for minute in range(MINUTES) if minute not in OUTAGE or not has_outage]
+        for name, tag in zip(names, LEVELS, strict=True):
+            found = columns.features[name].values
+            assert [found[minutes.index(minute)] for minute in expected] == [value(minute, tag) for minute in expected]
+            assert np.nanmin(found) > 1
+
+
+Line = Callable[[datetime, str, float, bool], str]
+NUMBER = {tag: number for number, tag in enumerate(LEVELS, 1)}
+LONG: dict[str, tuple[str, Line]] = {
+    "WinCC": (
+        "VarName;TimeString;VarValue;Validity;Time_ms",
+        lambda t, n, v, ok: f"{n};{t:%d.%m.%Y %H:%M:%S};{v};{ok:d};{days(t) * 1e6:.4f}".replace(
+            f"{v};", f"{v};".replace(".", ",")
+        ),
+    ),
+    "Wonderware": (
+        "DateTime,TagName,Value,vValue,Quality,QualityDetail,OPCQuality",
+        lambda t, n, v, ok: f"{t},{n},{v},{v},{'0,192,192' if ok else '1,24,24'}",
+    ),
+    "PI": (
+        "Point,Descriptor,Timestamp,Result,UOM,Questionable",
+        lambda t, n, v, ok: (
+            f"{n},the {n} of the pump,{t:%d-%b-%y %H:%M:%S},{v if ok else 'I/O Timeout'},{UNITS[n]},False"
+        ),
+    ),
+    "Kepware": (
+        "id,_NAME,_NUMERICID,_VALUE,_TIMESTAMP,_QUALITY",
+        lambda t, n, v, ok: f"{epoch(t) % 10**6 + NUMBER[n]},{n},{NUMBER[n]},{v},{t},{192 * ok}",
+    ),
+    "FactoryTalk": (
+        "Date,Time,Millitm,Tagname,Value,Status,Marker",
+        lambda t, n, v, ok: f"{t:%m/%d/%Y,%H:%M:%S},{epoch(t) % 997},{n},{v},{'' if ok else 'E'},{'B' * (t == START)}",
+    ),
+    "OPC UA": ("SourceTimestamp,NodeId,Wert,Code", lambda t, n, v, ok: f"{t:%FT%TZ},{n},{v},{0 if ok else 0x80310000}"),
+    "InfluxDB": ("time,champ,mesure,bon", lambda t, n, v, ok: f"{epoch(t, 10**9)},{n},{v},{str(ok).lower()}"),
+    "Polish": (
+        "jakość,odczyt,czas,pomiar,jedn",
+        lambda t, n, v, ok: f"{'dobra' if ok else 'zła'},{v},{t},{n},{UNITS[n]}",
+    ),
+    "microseconds": ("hetki,kohde,arvo,laatu", lambda t, n, v, ok: f"{epoch(t, 10**6)},{n},{v},{192 * ok}"),
+    "spreadsheet": ("dag,naam,waarde,geldig", lambda t, n, v, ok: f"{days(t):.8f},{n},{v},{ok:d}"),
+}
+
+
+def long_lines(line: Line, by_tag: bool = False) -> list[str]:
+    cells = [(minute, tag) for minute in range(MINUTES) for tag in LEVELS]
+    cells = sorted(cells, key=lambda cell: cell[1]) if by_tag else cells
+    return [
+        line(START + timedelta(minutes=at), tag, 0.0 if at in OUTAGE else value(at, tag), at not in OUTAGE)
+        for at, tag in cells
+    ]
+
+
+@pytest.mark.parametrize("by_tag", [False, True])
+@pytest.mark.parametrize("export", LONG)
+def test_a_long_export_gives_its_good_readings(tmp_path, export, by_tag):
+    header, line = LONG[export]
+    assert_is_the_pump(write(tmp_path, header, long_lines(line, by_tag)))
+
+
+def test_ignition_numbers_its_tags_and_has_a_column_for_each_type(tmp_path):
+    def line(time, tag, reading, ok):
+        typed = f"{reading}," if tag == "FT1" else f",{reading}"
+        return f"{NUMBER[tag]},{typed},,{192 * ok},{epoch(time, 1000)}"
+
+    file = write(tmp_path, "tagid,intvalue,floatvalue,stringvalue,dataintegrity,t_stamp", long_lines(line))
+    assert_is_the_pump(file, ("1", "2", "3"))
+
+
+@pytest.mark.parametrize("remark", ["$RT_OFF$", "Runtime stopped"])
+def test_the_remarks_of_the_logger_are_no_quantity(tmp_path, remark):
+    lines = long_lines(lambda time, tag, reading, ok: f"{tag},{time},{reading},{ok:d}")
+    lines.insert(453, f"{remark},{START + timedelta(minutes=150)},0,2")
+    assert_is_the_pump(write(tmp_path, "VarName,TimeString,VarValue,Validity", lines))
+
+
+def wide_lines(time_of, cell, end=lambda ok: "") -> list[str]:
+    return [
+        f"{time_of(START + timedelta(minutes=at))},"
+        + ",".join(cell(0 if at in OUTAGE else value(at, tag), at not in OUTAGE) for tag in LEVELS)
+        + end(at not in OUTAGE)
+        for at in range(MINUTES)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("suffix", "good", "bad"),
+    [("_QUALITY", 192, 0), (".Q", "Good", "Bad"), (" valid", "true", "false"), (" Status", 0, 2**31)],
+)
+def test_a_wide_export_may_have_a_quality_for_each_quantity(tmp_path, suffix, good, bad):
+    header = "time," + ",".join(f"{tag},{tag}{suffix}" for tag in LEVELS)
+    assert_is_the_pump(write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{good if ok else bad}")))
+
+
+def test_a_wide_export_may_have_one_quality_for_the_row(tmp_path):
+    lines = wide_lines(str, lambda v, ok: str(v), lambda ok: f",{192 * ok}")
+    assert_is_the_pump(write(tmp_path, f"time,{','.join(LEVELS)},Qualität", lines))
+
+
+def test_the_quality_of_a_product_does_not_hide_its_readings(tmp_path):
+    lines = [
+        f"{START + timedelta(minutes=at)},{value(at, 'FT1')},{'bad' if at in OUTAGE else 'good'}"
+        for at in range(MINUTES)
+    ]
+    _, replayed = trained_and_replayed(write(tmp_path, "time,width,quality", lines))
+    assert not replayed.features["width"].missing.any()
+
+
+@pytest.mark.parametrize("time_of", [epoch, *(lambda t, u=1000**n: epoch(t, u) for n in (1, 2, 3)), days])
+@pytest.mark.parametrize("name", ["t_stamp", "Zeitpunkt"])
+def test_numbers_are_read_as_times(tmp_path, name, time_of):
+    lines = [
+        f"{time_of(START + timedelta(minutes=at))},{','.join(str(value(at, tag)) for tag in LEVELS)}"
+        for at in range(MINUTES)
+    ]
+    assert_is_the_pump(write(tmp_path, f"{name},{','.join(LEVELS)}", lines), has_outage=False)
+
+
+def test_a_stored_model_whose_period_is_in_milliseconds_keeps_that_unit(tmp_path):
+    file = write(tmp_path, "t,a", [f"{epoch(START, 1000) + 60_000 * at},{at}" for at in range(20)])
+    columns = read(
+        file, LoadOptions(features=("a",), labelled=False), Windowing(4, 1, "t", period=60_000), "prediction"
+    )
+    assert columns.time.kind == "number" and len(columns.series.runs) == 1
+
+
+def test_an_empty_cell_stands_for_the_last_reading_where_only_changes_are_written(tmp_path):
+    is_written = {"a": lambda at: at % 2 == 0 or at % 3 == 0, "b": lambda at: at % 5 == 0 and not 100 < at < 200}
+    lines = [
+        f"{START + timedelta(minutes=at)}," + ",".join(str(value(at, "FT1")) * test(at) for test in is_written.values())
+        for at in range(MINUTES)
+    ]
+    for columns in trained_and_replayed(write(tmp_path, "time,a,b", lines)):
+        assert columns.features["b"].values[100:200].tolist() == [value(100, "FT1")] * 100
+
+
+@pytest.mark.parametrize(
+    ("header", "names"),
+    [
+        ("machine,time,value", ("press", "lathe", "mill")),
+        ("Anlage,Zeit,Wert", ("Pumpe 1", "Pumpe 2", "Pumpe 3")),
+        ("site,time,power", ("north", "south", "yard")),
+    ],
+)
+def test_machines_with_one_quantity_stay_machines(tmp_path, header, names):
+    lines = long_lines(lambda time, tag, reading, ok: f"{names[NUMBER[tag] - 1]},{time},{reading}")
+    for columns in trained_and_replayed(write(tmp_path, header, lines)):
+        assert (columns.group.words, [*columns.features]) == (names, header.split(",")[2:])
+
+
+@pytest.mark.parametrize("machines", [1, 2])
+@pytest.mark.parametrize("rows_in_state", [1, 40])
+def test_a_state_does_not_name_quantities(tmp_path, machines, rows_in_state):
+    states = np.random.default_rng(1).choice([*LEVELS], (machines, MINUTES)).repeat(rows_in_state, 1)
+    lines = [
+        f"{START + timedelta(minutes=at)},m{machine},{states[machine, at]},{value(at, states[machine, at])}"
+        for at in range(MINUTES)
+        for machine in range(machines)
+    ]
+    for columns in trained_and_replayed(write(tmp_path, "Zeit,Anlage,Phase,Wert", lines)):
+        assert [*columns.features] == ["Wert"]
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"),
+    [
+        (["pump-1.Current", "pump-1.Flow", "pump-2.Current", "pump-2.Flow"], ("pump-1", "Current")),
+        (["a/north/Strom", "a/north/Druck", "a/south/Strom", "a/south/Druck", "a/Wind"], ("a/north", "Strom")),
+        (["P1_oil_temp", "P1_flow", "P2_oil_temp", "P2_flow"], ("P1", "oil_temp")),
+        (["P1.Flow.PV", "P1.Flow.SP", "P2.Flow.PV", "P2.Flow.SP"], ("P1", "Flow.PV")),
+        (["pump.Current", "pump.Flow"], None),
+        (["flow.min", "flow.max", "heat.min", "heat.max"], None),
+        (["acc.x", "acc.y", "gyro.x", "gyro.y"], None),
+        (["inlet_temp", "inlet_flow", "outlet_temp", "outlet_flow"], None),
+    ],
+)
+def test_tags_name_machines_only_if_these_share_quantities(tags, expected):
+    assert split_tags(tags).get(tags[0]) == expected
+
+
+def test_the_tags_of_two_pumps_give_two_machines(tmp_path):
+    lines = [
+        f"{START + timedelta(minutes=at)},pump-{pump}.{tag},{value(at, tag) * pump}"
+        for at in range(MINUTES)
+        for pump in (1, 2)
+        for tag in LEVELS
+    ]
+    for columns in trained_and_replayed(write(tmp_path, "DateTime,TagName,TagVal", lines)):
+        assert (columns.group.words, {*columns.features}) == (("pump-1", "pump-2"), {*LEVELS})
+        assert columns.features["FT1"].values[[0, MINUTES]].tolist() == [value(0, "FT1"), 2 * value(0, "FT1")]
+
+
+def test_a_few_dropouts_leave_a_series_a_series(tmp_path):
+    minutes = [at for at in range(MINUTES) if not 100 <= at < 160 or at % 12 < 4]
+    file = write(tmp_path, "time,a", [f"{START + timedelta(minutes=at)},{value(at, 'FT1')}" for at in minutes])
+    assert [columns.rows for columns in trained_and_replayed(file)] == [len(minutes)] * 2
+
+
+@pytest.mark.parametrize("order", ["as logged", "by tag", "by the clock", "wide"])
+def test_no_row_is_lost_at_the_end_of_summer_time(tmp_path, order):
+    clock = [datetime(2026, 10, 25, 1) + timedelta(minutes=at - 60 * (at >= 120)) for at in range(MINUTES)]
+    cells = [(clock[at], tag, value(at, tag)) for at in range(MINUTES) for tag in LEVELS]
+    cells.sort(key=lambda cell: {"by tag": cell[1], "by the clock": cell[0]}.get(order, 0))
+    file = write(tmp_path, "time,tag,value", [",".join(map(str, cell)) for cell in cells])
+    if order == "wide":
+        file = write(tmp_path, "time,FT1", [f"{time},{reading}" for time, tag, reading in cells if tag == "FT1"])
+    for columns in trained_and_replayed(file):
+        rows = columns.series.rows
+        assert columns.features["FT1"].values[rows].tolist() == [value(at, "FT1") for at in range(MINUTES)]
+        assert [format_time(columns.time, row) for row in rows] == [time.isoformat() for time in clock]
+        assert len(columns.series.runs) == 1
