@@ -129,11 +129,15 @@ def split_tags(tags: Collection[str], at_underscores: bool = True) -> dict[str, 
                 2 * len(shared) > len(tags)
                 and len(quantities) > 1
                 and not any(map(_FACET.fullmatch, quantities))
-                and not any(suggests_measurement(split_words(re.split(separator, name)[-1])) for name in machines)
+                and not any(_names_measurement(re.split(separator, name)[-1]) for name in machines)
                 and ("_" not in separator or (at_underscores and are_numbered(machines)))
             ):
                 return pairs
     return {}
+
+
+def _names_measurement(name: str) -> bool:
+    return len(name) > 3 and suggests_measurement(split_words(name))  # P1 may as well be a pump
 
 
 def _split_at(tag: str, separator: str, depth: int) -> tuple[str, str]:
