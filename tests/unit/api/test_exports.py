@@ -65,7 +65,7 @@ def assert_is_the_pump(file: Path, names=tuple(LEVELS), has_outage: bool = True)
         for name, tag in zip(names, LEVELS, strict=True):
             found = columns.features[name].values
             assert [found[minutes.index(minute)] for minute in expected] == [value(minute, tag) for minute in expected]
-            assert np.nanmin(found) > 1
+            assert np.count_nonzero(~np.isnan(found)) == len(expected)
 
 
 Line = Callable[[datetime, str, float, bool], str]
@@ -273,3 +273,11 @@ def test_no_row_is_lost_at_the_end_of_summer_time(tmp_path, order):
         assert columns.features["FT1"].values[rows].tolist() == [value(at, "FT1") for at in range(MINUTES)]
         assert [format_time(columns.time, row) for row in rows] == [time.isoformat() for time in clock]
         assert len(columns.series.runs) == 1
+
+
+def test_nothing_is_held_through_the_hour_that_spring_skips(tmp_path):
+    clock = [datetime(2026, 3, 29) + timedelta(minutes=at + 60 * (at >= 120)) for at in range(MINUTES)]
+    lines = [f"{clock[at]},{tag},{value(at, tag)}" for at in range(MINUTES) for tag in LEVELS]
+    for columns in trained_and_replayed(write(tmp_path, "time,tag,value", lines)):
+        assert columns.features["FT1"].values.tolist() == [value(at, "FT1") for at in range(MINUTES)]
+        assert [format_time(columns.time, row) for row in range(MINUTES)] == [time.isoformat() for time in clock]

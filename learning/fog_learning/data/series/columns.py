@@ -235,7 +235,7 @@ class _SeriesReader:
                 is_bad = bad.get(name, np.zeros(table.rows, bool))
                 found = Readings(all_rows, without(values[name], is_bad) if name in bad else values[name])
                 readings[name] = found.where(~values[name].missing | is_bad) if self.windowing.changes_only else found
-            return self._resample(table, time, group, readings, features, is_marked)
+            return self._resample(table, time, group, readings, features, is_marked, bad)
         left_out = np.logical_or.reduce([is_marked, *bad.values()])
         for name, column in self._without_error_codes(readings, time, group).items():
             left_out |= np.isinf(column.values) & np.isfinite(values[name].values)
@@ -303,7 +303,7 @@ class _SeriesReader:
             if not self.options.labelled and (name == self.options.label or may_mark_faults(split_words(name)))
         }
         is_marked = self._marked_rows(table, marks, (*layout.quantity, layout.value, *qualities))
-        return self._resample(table, time, group, readings, features, is_marked)
+        return self._resample(table, time, group, readings, features, is_marked, dict.fromkeys(features, values.is_bad))
 
     def _good_values(
         self, table: Table, layout: LongColumns, columns: Mapping[str, Column]
@@ -318,9 +318,8 @@ class _SeriesReader:
             return values, []
         series = joined(columns[name].values for name in (self.windowing.group, *layout.quantity) if name)
         masks = {name: bad_readings(name, columns[name], values.numbers, series) for name in names}
-        if qualities := [name for name in names if masks[name].any()]:
-            column = without(column, np.logical_or.reduce([*masks.values()]))
-            values = MixedValues(table, layout.value, column, self.options)
+        qualities = [name for name in names if masks[name].any()]
+        values.leave_out(np.logical_or.reduce([*masks.values()]))
         self._note_qualities(qualities)
         return values, qualities
 
@@ -543,6 +542,7 @@ class _SeriesReader:
         readings: Mapping[str, Readings],
         features: tuple[str, ...],
         is_marked: Array,
+        bad: Mapping[str, Array],
     ) -> SeriesColumns:
         bridged, cleaned = self._without_error_codes(readings, time, group), {}
         for name, found in readings.items():
@@ -551,7 +551,7 @@ class _SeriesReader:
             if is_marked.any():  # infinity spreads to each row in which the reading is averaged or held
                 column = Column("number", np.where(is_marked[found.rows], np.inf, column.values))
             cleaned[name] = Readings(found.rows, column)
-        resampled = resample_table(self.location, table, time, group, cleaned, len(features), self.windowing)
+        resampled = resample_table(self.location, table, time, group, cleaned, len(features), self.windowing, bad)
         self.windowing = self.windowing.with_period(resampled.period)
         if self.purpose != "prediction":
             lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)

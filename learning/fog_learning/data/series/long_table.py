@@ -18,7 +18,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
 from fog_learning.data.series.layout import LongLayout, joined, names_tags, split_by, varies_within
-from fog_learning.data.series.quality import MAX_MARKS, names_quality
+from fog_learning.data.series.quality import MAX_MARKS, names_quality, without
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles
@@ -208,11 +208,6 @@ def check_tags(
                 )
 
 
-def _is_outage(word: str) -> bool:
-    """PI writes why a reading is missing in its place."""
-    return word[0].isalpha() and word.lower() not in BOOLEANS and is_bad_mark("value", word)
-
-
 class MixedValues:
     """A long table's column of values, in which some quantities may have numbers and others words."""
 
@@ -220,18 +215,25 @@ class MixedValues:
         self._table = table
         self._name = name
         self._column = column
+        self.is_bad = np.zeros(table.rows, bool)
         if column.kind != "word":
             self.numbers = column.values
             self._is_text = np.zeros(table.rows, bool)
             return
         decimal = options.format.decimal or self._decimal_mark()
-        parsed = [
-            np.nan if is_missing(word) or _is_outage(word) else BOOLEANS.get(word.lower(), parse_number(word, decimal))
-            for word in column.words
-        ]
+        parsed = [np.nan if is_missing(word) else BOOLEANS.get(word.lower(), parse_number(word, decimal)) for word in column.words]
+        # PI writes why a reading is bad in its place.
+        is_bad = [number is None and is_bad_mark("value", word) for word, number in zip(column.words, parsed, strict=True)]
         # The last entries are for the index -1 of a missing word.
         self.numbers = np.array([*parsed, np.nan], np.float64)[column.values]
-        self._is_text = np.array([*(number is None for number in parsed), False])[column.values]
+        self.is_bad = np.array([*is_bad, False])[column.values]
+        self._is_text = np.array([*(number is None for number in parsed), False])[column.values] & ~self.is_bad
+
+    def leave_out(self, is_bad: Array) -> None:
+        self.is_bad |= is_bad
+        self._is_text &= ~is_bad
+        self._column = without(self._column, is_bad)
+        self.numbers = np.where(is_bad, np.nan, self.numbers)
 
     def _decimal_mark(self) -> str:
         marks = detect_decimal_marks(self._column.words)

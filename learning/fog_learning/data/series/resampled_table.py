@@ -13,7 +13,7 @@ from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
 from fog_learning.data.series.resampling import resample_series
-from fog_learning.data.series.timeline import HOUR_S, format_duration, round_period, undo_clock_changes
+from fog_learning.data.series.timeline import HOUR_S, format_duration, round_period, undo_clock_changes, without_skipped_hours
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
@@ -61,10 +61,12 @@ def resample_table(
     readings: Mapping[str, Readings],
     features: int,
     windowing: Windowing,
+    bad: Mapping[str, Array],
 ) -> ResampledTable:
     """Resample the `readings`, of which the first `features` are averaged and a further one is the label.
 
-    Without `windowing.period`, the period is that of the quantity with the most readings, rounded.
+    Without `windowing.period`, the period is that of the quantity with the most readings, rounded. `bad` has the mask of
+    the table's rows in which a quantity is missing because of its quality.
 
     Raises:
         DataError: The period cannot be measured, or the rows would not fit into memory.
@@ -79,6 +81,7 @@ def resample_table(
         quantities[found.rows] = number
     is_used = has_time_and_group & ((quantities > 0) | (not windowing.quantity))
     changes = undo_clock_changes(table, time, np.where(is_used & time.is_local, groups, -1), quantities)
+    changes = without_skipped_hours(changes) if time.is_local else changes
     time = replace(time, values=changes.times)
     ranks = np.zeros(table.rows, np.int64)
     ranks[rows[np.lexsort((time.values[rows], groups[rows]))]] = np.arange(len(rows))
@@ -89,6 +92,7 @@ def resample_table(
     period = windowing.period or _busiest_period(location, intervals, time)
     gap = max(period, windowing.with_period(period).longest_silence)
     _check_size(location, timeline, rows, period, gap, len(readings))
+    readings |= {name: _with_outages(timeline, readings[name], mask, period) for name, mask in bad.items() if mask.any()}
     ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
@@ -108,7 +112,7 @@ def resample_table(
         else:
             notes.append(note)
     return ResampledTable(
-        replace(time, values=changes.on_the_clock(ticks * period, row_groups) if period <= HOUR_S else ticks * period),
+        replace(time, values=changes.on_the_clock(ticks * period, row_groups, groups) if period <= HOUR_S else ticks * period),
         replace(time, values=ticks * period),
         None if group is None else replace(group, values=row_groups),
         columns,
@@ -116,6 +120,19 @@ def resample_table(
         warnings,
         notes,
     )
+
+
+def _with_outages(timeline: _Timeline, readings: Readings, is_bad: Array, period: float) -> Readings:
+    """Make the bad readings infinite that last for more than two rows. Holding a value would look like a stuck sensor."""
+    order = np.argsort(timeline.ranks[readings.rows], kind="stable")
+    rows, values = readings.rows[order], readings.column.values[order]
+    good = rows[~np.isnan(values)]
+    following = np.searchsorted(timeline.ranks[good], timeline.ranks[rows])
+    # The entry -1 is for a reading before the first good one, or after the last.
+    groups, times = np.append(timeline.groups[good], -1), np.append(timeline.times[good], np.inf)
+    is_over_soon = (groups[following] == timeline.groups[rows]) & (times[following] - timeline.times[rows] < 2.5 * period)
+    is_outage = is_bad[rows] & (groups[following - 1] == timeline.groups[rows]) & ~is_over_soon
+    return Readings(rows, Column("number", np.where(is_outage, np.inf, values)))
 
 
 def _busiest_period(location: object, intervals: Mapping[str, Array], time: Column) -> float:

@@ -20,8 +20,8 @@ Array = np.ndarray[Any, Any]
 
 HOUR_S: Final = 3600
 DAY_S: Final = 86_400
-_CLOCK_CHANGE_MONTHS: Final = (4, 9, 10, 11)
-"""The months in which summer time may end, in either hemisphere."""
+_CLOCK_CHANGE_MONTHS: Final = (3, 4, 9, 10, 11)
+"""The months in which summer time may begin or end, in either hemisphere."""
 _ROUND_PERIODS_S: Final = (
     1,
     2,
@@ -169,12 +169,19 @@ class ClockChanges(NamedTuple):
     """The times of a table as if its clock had never been put back."""
 
     times: Array
-    starts: list[tuple[float, Array]]
-    """For each change, the first of these times that is an hour ahead of the clock, and the groups that it is in."""
+    shifts: Array
+    """What has been added to each of them."""
     notes: list[str]
 
-    def on_the_clock(self, times: Array, groups: Array) -> Array:
-        return times - sum(HOUR_S * ((times >= start) & np.isin(groups, changed)) for start, changed in self.starts)
+    def on_the_clock(self, times: Array, groups: Array, table_groups: Array) -> Array:
+        """Return what the clock showed at such times, which is told by the group's latest row."""
+        shown = times.copy()
+        for group in np.unique(table_groups[self.shifts != 0]):
+            rows = np.flatnonzero((table_groups == group) & ~np.isnan(self.times))
+            rows = rows[np.argsort(self.times[rows])]
+            latest = np.searchsorted(self.times[rows], times[groups == group], "right") - 1
+            shown[groups == group] -= self.shifts[rows[latest.clip(0)]]
+        return shown
 
 
 def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Array | int = 0) -> ClockChanges:
@@ -184,7 +191,7 @@ def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Ar
     each quantity must otherwise be in order, oldest or newest first. If they are sorted by the clock, the second of
     two rows with one time is the later.
     """
-    changes = ClockChanges(time.values, [], [])
+    changes = ClockChanges(time.values, np.zeros(table.rows, np.int32), [])
     rows = np.flatnonzero((groups >= 0) & ~time.missing)
     if time.kind != "time" or len(rows) < 2:
         return changes
@@ -215,13 +222,11 @@ def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Ar
         are_copies = len(pairs) and not _rows_differ(table, rows[repeated[pairs]], rows[repeated[pairs + 1]]).any()
         if are_copies or not (len(jumps) or abs(last - first + period - HOUR_S) <= HOUR_S / 12):
             continue
-        changed = np.unique(groups[rows[found]])
-        is_later = (time.values > last) & np.isin(groups, changed)
+        is_later = (time.values > last) & np.isin(groups, groups[rows[found]])
         is_later[rows[jumps if len(jumps) else found]] = True
         for place in jumps.tolist():
             is_later[rows[place:][series[place:] == series[place]]] = True
-        changes = changes._replace(times=changes.times + HOUR_S * is_later)
-        changes.starts.append((changes.times[is_later].min(), changed))
+        changes = ClockChanges(changes.times + HOUR_S * is_later, changes.shifts + HOUR_S * is_later, changes.notes)
         row = int(rows[found].min())
         changes.notes.append(
             f"{table.locate_row(row)}: the clock goes back by an hour, as when summer time ends, "
@@ -230,8 +235,19 @@ def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Ar
     return changes
 
 
+def without_skipped_hours(changes: ClockChanges) -> ClockChanges:
+    """Close the hour that a local clock skips in spring, into which resampling would hold the last readings."""
+    times = np.unique(changes.times[~np.isnan(changes.times)])
+    steps = np.diff(times)
+    if not len(steps):
+        return changes
+    is_skip = (steps > HOUR_S) & (abs(steps - HOUR_S - np.median(steps)) <= HOUR_S / 12) & _is_night_of_change(times[:-1])
+    shifts = HOUR_S * np.searchsorted(times[:-1][is_skip], changes.times)
+    return ClockChanges(changes.times - shifts, changes.shifts - shifts, changes.notes)
+
+
 def _is_night_of_change(times: Array) -> Array:
-    """Clocks go back on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday."""
+    """Clocks change on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday."""
     is_night = (times - 3 * DAY_S) % (7 * DAY_S) < 4 * HOUR_S
     months = times[is_night].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
     is_night[is_night] = np.isin(months, _CLOCK_CHANGE_MONTHS)

@@ -61,7 +61,7 @@ def test_every_spelling_gives_the_same_times(tmp_path: Path, header, spelling, i
     dataset = load(file, ignore=ignore)
     assert (dataset.features, len(dataset.train_x), dataset.windows.period) == (("level",), 18, 7200)
     names = predict(file, dataset).names
-    assert (names[0], names[-1]) == ("2026-04-06T06:00:00Z", "2026-04-11T22:00:00Z")
+    assert (names[0], names[-1]) == ("2026-04-06T06:00:00", "2026-04-11T22:00:00")
 
 
 @pytest.mark.parametrize(
@@ -77,13 +77,13 @@ def test_every_spelling_gives_the_same_times(tmp_path: Path, header, spelling, i
 def test_a_model_reads_a_short_file_as_it_read_its_training_table(tmp_path: Path, header, spelling, format):
     dataset = load(write_log(tmp_path, spelling, header), format=format)
     short_file = write_log(tmp_path, spelling, header, rows=4, start=datetime(2026, 5, 2))
-    assert predict(short_file, dataset).names == ("2026-05-02T06:00:00Z",)
+    assert predict(short_file, dataset).names == ("2026-05-02T06:00:00",)
 
 
 def test_dates_that_prove_another_order_overrule_what_the_model_remembers(tmp_path: Path):
     dataset = load(write_log(tmp_path, "%m.%d.%Y %H:%M"))
     file = write_log(tmp_path, "%d.%m.%Y %H:%M", rows=4, start=datetime(2026, 5, 20))
-    assert predict(file, dataset).names == ("2026-05-20T06:00:00Z",)
+    assert predict(file, dataset).names == ("2026-05-20T06:00:00",)
 
 
 def test_a_time_that_is_a_feature_is_remembered_too(tmp_path: Path):

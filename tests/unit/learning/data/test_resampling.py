@@ -133,8 +133,8 @@ def test_readings_of_two_hosts_are_never_mixed_in_silence(tmp_path: Path):
     assert load(file, replace(windows, quantity=("host", "_field"))).features == ("a.temp", "b.temp")
 
 
-def test_columns_with_other_names_are_named_in_the_job(tmp_path: Path):
-    file = write(tmp_path, "Kanal,Wert,time,Pegel", [(*row, -70) for row in two_sensors()])
+def test_the_columns_of_a_long_table_with_a_second_measurement_are_named_in_the_job(tmp_path: Path):
+    file = write(tmp_path, "Kanal,Wert,time,Pegel", [(*row, -70 - at % 7 / 4) for at, row in enumerate(two_sensors())])
     with pytest.raises(DataError, match=r"set data\.windows\.quantity"):
         load(file)
     with pytest.raises(DataError, match=r"set data\.windows\.value"):
