@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
+from fog_learning.data.base import DataError
 from fog_learning.data.series.column_matching import are_numbered
 from fog_learning.data.series.quality import MAX_MARKS, bad_readings, names_quality
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
-from fog_learning.data.tables.reader import Column
+from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.field_values import BOOLEANS, detect_decimal_marks, parse_number
 
 Array = np.ndarray[Any, Any]
@@ -192,3 +195,20 @@ def is_written_on_change(column: Column, series: Array) -> bool:
     is_present = ~column.missing[np.argsort(series, kind="stable")]
     pauses = np.count_nonzero(is_present[:-1] & ~is_present[1:])
     return bool(pauses > max(8, 0.2 * is_present.sum()) and np.nanmin(column.values) < np.nanmax(column.values))
+
+
+def read_any_layout(source: TableFiles, positions: Mapping[str, int]) -> Table:
+    """Read these columns, each as the kind that it holds. Only the values of a long table may mix numbers and words."""
+    kinds: dict[int, ColumnKind | None] = dict.fromkeys(positions.values())
+    try:
+        return source.read(kinds)
+    except DataError:
+        for name in positions if len(positions) <= _MAX_COLUMNS else ():
+            with suppress(DataError):
+                table = source.read(kinds | {positions[name]: "word"})
+                columns = {other: table.columns[position] for other, position in positions.items()}
+                times = [each.values for each in columns.values() if each.kind == "time"]
+                layout = find_layout(columns, np.sum(times, 0) if times else np.arange(table.rows))
+                if layout and layout.value == name:
+                    return table
+        raise

@@ -221,9 +221,14 @@ class MixedValues:
             self._is_text = np.zeros(table.rows, bool)
             return
         decimal = options.format.decimal or self._decimal_mark()
-        parsed = [np.nan if is_missing(word) else BOOLEANS.get(word.lower(), parse_number(word, decimal)) for word in column.words]
+        parsed = [
+            np.nan if is_missing(word) else BOOLEANS.get(word.lower(), parse_number(word, decimal))
+            for word in column.words
+        ]
         # PI writes why a reading is bad in its place.
-        is_bad = [number is None and is_bad_mark("value", word) for word, number in zip(column.words, parsed, strict=True)]
+        is_bad = [
+            number is None and is_bad_mark("value", word) for word, number in zip(column.words, parsed, strict=True)
+        ]
         # The last entries are for the index -1 of a missing word.
         self.numbers = np.array([*parsed, np.nan], np.float64)[column.values]
         self.is_bad = np.array([*is_bad, False])[column.values]

@@ -13,7 +13,13 @@ from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
 from fog_learning.data.series.resampling import resample_series
-from fog_learning.data.series.timeline import HOUR_S, format_duration, round_period, undo_clock_changes, without_skipped_hours
+from fog_learning.data.series.timeline import (
+    HOUR_S,
+    format_duration,
+    round_period,
+    undo_clock_changes,
+    without_skipped_hours,
+)
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
@@ -80,8 +86,9 @@ def resample_table(
     for number, found in enumerate([*readings.values()][:features] if windowing.quantity else (), 1):
         quantities[found.rows] = number
     is_used = has_time_and_group & ((quantities > 0) | (not windowing.quantity))
-    changes = undo_clock_changes(table, time, np.where(is_used & time.is_local, groups, -1), quantities)
-    changes = without_skipped_hours(changes) if time.is_local else changes
+    follows_clock = time.is_local and windowing.period <= HOUR_S  # longer rows stay aligned with the local day
+    changes = undo_clock_changes(table, time, np.where(is_used & follows_clock, groups, -1), quantities)
+    changes = without_skipped_hours(changes) if follows_clock else changes
     time = replace(time, values=changes.times)
     ranks = np.zeros(table.rows, np.int64)
     ranks[rows[np.lexsort((time.values[rows], groups[rows]))]] = np.arange(len(rows))
@@ -92,7 +99,9 @@ def resample_table(
     period = windowing.period or _busiest_period(location, intervals, time)
     gap = max(period, windowing.with_period(period).longest_silence)
     _check_size(location, timeline, rows, period, gap, len(readings))
-    readings |= {name: _with_outages(timeline, readings[name], mask, period) for name, mask in bad.items() if mask.any()}
+    readings |= {
+        name: _with_outages(timeline, readings[name], mask, period) for name, mask in bad.items() if mask.any()
+    }
     ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
@@ -112,7 +121,7 @@ def resample_table(
         else:
             notes.append(note)
     return ResampledTable(
-        replace(time, values=changes.on_the_clock(ticks * period, row_groups, groups) if period <= HOUR_S else ticks * period),
+        replace(time, values=changes.on_the_clock(ticks * period, row_groups, groups)),
         replace(time, values=ticks * period),
         None if group is None else replace(group, values=row_groups),
         columns,
@@ -130,7 +139,9 @@ def _with_outages(timeline: _Timeline, readings: Readings, is_bad: Array, period
     following = np.searchsorted(timeline.ranks[good], timeline.ranks[rows])
     # The entry -1 is for a reading before the first good one, or after the last.
     groups, times = np.append(timeline.groups[good], -1), np.append(timeline.times[good], np.inf)
-    is_over_soon = (groups[following] == timeline.groups[rows]) & (times[following] - timeline.times[rows] < 2.5 * period)
+    is_over_soon = (groups[following] == timeline.groups[rows]) & (
+        times[following] - timeline.times[rows] < 2.5 * period
+    )
     is_outage = is_bad[rows] & (groups[following - 1] == timeline.groups[rows]) & ~is_over_soon
     return Readings(rows, Column("number", np.where(is_outage, np.inf, values)))
 

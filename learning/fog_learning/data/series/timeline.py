@@ -241,7 +241,9 @@ def without_skipped_hours(changes: ClockChanges) -> ClockChanges:
     steps = np.diff(times)
     if not len(steps):
         return changes
-    is_skip = (steps > HOUR_S) & (abs(steps - HOUR_S - np.median(steps)) <= HOUR_S / 12) & _is_night_of_change(times[:-1])
+    is_skip = (
+        (steps > HOUR_S) & (abs(steps - HOUR_S - np.median(steps)) <= HOUR_S / 12) & _is_night_of_change(times[:-1])
+    )
     shifts = HOUR_S * np.searchsorted(times[:-1][is_skip], changes.times)
     return ClockChanges(changes.times - shifts, changes.shifts - shifts, changes.notes)
 

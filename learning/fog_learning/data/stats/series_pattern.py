@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 
+from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
 from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
 from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
@@ -21,6 +23,7 @@ from fog_learning.data.series.layout import (
     has_repeats,
     is_written_on_change,
     joined,
+    names_tags,
     split_by,
     varies_within,
 )
@@ -130,6 +133,35 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
     )
 
 
+def by_quantity(source: DatasetColumns) -> DatasetColumns:
+    """Give each frequent quantity of a long table a column with its readings, in which the bad ones are missing."""
+    free = {name: column for name, column in source.columns.items() if name != source.label}
+    if source.shape or not any(column.kind == "word" or names_tags(name) for name, column in free.items()):
+        return source
+    time_names = [name for name in free if free[name].kind == "time" or _holds_times(name, free[name], "measurement")]
+    free = {name: column for name, column in free.items() if name not in time_names}
+    found = find_layout(free, _times(source, time_names)[1].values) if time_names else None
+    if found is None or (values := as_numbers(free[found.value])) is None:
+        return source
+    names = free[found.quantity[0]]
+    for name in _qualities(free, (*found.quantity, found.value), names.values):
+        values = np.where(bad_readings(name, free[name], values, names.values), np.nan, values)
+    columns = {name: column for name, column in source.columns.items() if name != found.value}
+    for name, column in _quantity_columns(names, values).items():
+        if len(column.values) >= MIN_REPORTED_COUNT and len(columns) < MAX_ITEMS:
+            columns.setdefault(name[:MAX_NAME_CHARS], column)
+    return replace(source, columns=columns)
+
+
+def _quantity_columns(names: Column, values: Array) -> dict[str, Column]:
+    found = split_by(np.flatnonzero(~names.missing), names.values[~names.missing])
+    codes = [int(names.values[rows[0]]) for rows in found]
+    return {
+        names.words[code] if names.words else str(code): Column("number", values[rows])
+        for code, rows in zip(codes, found, strict=True)
+    }
+
+
 def _holds_times(name: str, column: Column, role: ColumnRole) -> bool:
     """Whether numbers under whatever name are times of these decades, which mostly go one way."""
     words = split_words(name)
@@ -183,12 +215,8 @@ def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...], direct
     names, values = source.columns[layout[0]], as_numbers(source.columns[layout[1]])
     if values is None:
         return ()
-    counters = []
-    for rows in split_by(np.flatnonzero(~names.missing), names.values[~names.missing]):
-        code = int(names.values[rows[0]])
-        counters += counting_features(
-            {names.words[code] if names.words else str(code): Column("number", values[rows][direction])}
-        )
+    columns = _quantity_columns(replace(names, values=names.values[direction]), values[direction])
+    counters = [counter for name, column in columns.items() for counter in counting_features({name: column})]
     return tuple(name for name in counters if len(name) <= MAX_NAME_CHARS)[:MAX_ITEMS]
 
 
