@@ -44,10 +44,10 @@ class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     """
     quantity: ColumnName | Annotated[tuple[ColumnName, ...], Meta(min_length=1, max_length=16)] | None = None
     """The column, or the list of columns, that names what each row of a long table has measured. Each quantity becomes
-    a column. Usual names such as `entity_id`, `_field` and `sensor` are recognised.
+    a column. If it is left out, the shape of the table decides.
     """
     value: ColumnName | None = None
-    """The column with the readings of a long table. Usual names such as `value` and `state` are recognised."""
+    """The column with the readings of a long table."""
 
     def __post_init__(self) -> None:
         if self.gap is not None and self.time is None:

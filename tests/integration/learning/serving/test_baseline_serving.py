@@ -205,7 +205,7 @@ def test_predict_matches_another_programs_log_and_ends_with_its_alarms(trained, 
     assert (
         "1 alarm: start length peak cause 2026-03-14T00:10:0" in text and " x flow 5" in text and " normal " not in text
     )
-    assert "caught: 1 of 2. Alarms outside them: 0. Missed: 2026-03-14T00:21:40Z." in text
+    assert "caught: 1 of 2. Alarms outside them: 0. Missed: 2026-03-14T00:21:40." in text
     assert (tmp_path / "december.png").read_bytes().startswith(b"\x89PNG")
 
 
