@@ -104,11 +104,10 @@ def _ordering_keys(facts: TableFacts) -> dict[str, Any]:
         if name := next((name for name in names if facts.roles.get(name, "empty") != "empty"), None):
             keys[key] = name
     periods = [series.period for series in facts.series if series.period]
-    is_long = any(series.layout for series in facts.series)
     is_even = all(series.is_even for series in facts.series)
     has_one_rate = not periods or is_same_rate(min(periods), max(periods))
     # A long table is resampled anyway, but each node would choose its own period.
-    needs_period = len(set(periods)) > 1 if is_long else not (is_even and has_one_rate)
+    needs_period = len(set(periods)) > 1 if facts.is_long else not (is_even and has_one_rate)
     if periods and needs_period and "time" in keys:
         keys["period"] = float(f"{median(periods):.2g}")
     return keys

@@ -57,6 +57,10 @@ class TableFacts:
         return found if 2 * len(found) >= len(self.patterns) else []
 
     @property
+    def is_long(self) -> bool:
+        return any(series.layout for series in self.series)
+
+    @property
     def label(self) -> str:
         """The label that was asked for, or else the column that has a usual name for one."""
         return next((summary.label for summary in self.summaries.values() if summary.label), "")

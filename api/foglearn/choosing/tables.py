@@ -42,11 +42,10 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     facts = read_table_facts(survey, label, format)
     if not facts.summaries:
         return _draft_without_statistics(survey, label, task)
-    is_long = any(series.layout for series in facts.series)
     if label and label not in facts.names:
         if len(in_other_case := [name for name in facts.names if name.casefold() == label.casefold()]) == 1:
             return draft_for_table(survey, in_other_case[0], task, format)
-        if not is_long:
+        if not facts.is_long:
             names = [printable(name, 64) for name in facts.names]
             raise ConfigError(f"--label {printable(label, 64)}: {config.unknown_name_message(label, names, 'column')}")
         draft = draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
@@ -71,7 +70,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     assert task is not None
 
     has_steady_rows = bool(facts.series) and all(series.steady_rows >= MIN_STEADY_ROWS for series in facts.series)
-    uses_windows = task == "forecast" or is_long or (has_steady_rows and task != "numbers")
+    uses_windows = task == "forecast" or facts.is_long or (has_steady_rows and task != "numbers")
     left_out = _left_out_columns(facts, label, task, uses_windows)
     is_baseline = task == "anomalies" and uses_windows and suits_baseline(survey, facts)
     if is_baseline:
@@ -82,7 +81,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         }
     ordering = _ordering_columns(facts) if uses_windows else set()
     features = [name for name in facts.names if name not in (label, *left_out, *ordering)]
-    if not features and task != "forecast" and not is_long:
+    if not features and task != "forecast" and not facts.is_long:
         raise ConfigError(
             f"{survey.title} has no column to learn from: {_left_out_text(left_out) or 'it has no other'}"
         )
@@ -96,7 +95,11 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     if task == "anomalies" and given_label:
         draft.data["label"] = given_label
     _leave_out(draft, survey, left_out)
-    if is_baseline and not is_long and any(name not in each.roles for each in facts.patterns for name in features):
+    if (
+        is_baseline
+        and not facts.is_long
+        and any(name not in each.roles for each in facts.patterns for name in features)
+    ):
         draft.data.pop("ignore", None)
         draft.data["features"] = [name for name in survey.features or features if name not in survey.ignore]
     return draft
@@ -185,7 +188,6 @@ def _ordering_columns(facts: TableFacts) -> set[str]:
 
 def _ask_for_label(survey: Survey, facts: TableFacts, task: Task | None) -> Question:
     """Return the question with every answer that the table allows. The last columns come first, as labels often do."""
-    is_long = any(series.layout for series in facts.series)
     candidates = [name for name in reversed(facts.names) if name not in _ordering_columns(facts)]
     answers = []
     if task in (None, "classes"):
@@ -195,7 +197,7 @@ def _ask_for_label(survey: Survey, facts: TableFacts, task: Task | None) -> Ques
             if facts.roles[name] == "category" or differs_by_node:
                 words = f" ({names_text(facts.words(name), 4)})" if facts.words(name) else ""
                 answers.append(Answer(text=f"the classes in {printable(name, 40)}{words}", label=name))
-    measurements = [name for name in candidates if facts.roles[name] == "measurement" and not is_long]
+    measurements = [name for name in candidates if facts.roles[name] == "measurement" and not facts.is_long]
     forecasts = task == "forecast" or (task is None and bool(facts.series) and len(measurements) == 1)
     if forecasts:
         answers += [
@@ -215,13 +217,12 @@ def _ask_for_label(survey: Survey, facts: TableFacts, task: Task | None) -> Ques
 def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: bool) -> dict[str, str]:
     """Return the columns that must not be features, each with its key in `_REASONS`."""
     ordering = _ordering_columns(facts) if uses_windows else set()
-    is_long = any(series.layout for series in facts.series)
     left_out = {name: "counter" for series in facts.series for name in series.counters if name != label}
     for name, role in facts.roles.items():
         may_tell_nodes_apart = len(facts.summaries) > 1 and task != "anomalies" and not facts.is_text(name)
         if name == label and task == "anomalies":
             left_out[name] = "label"
-        elif name == label or name in ordering or is_long:
+        elif name == label or name in ordering or facts.is_long:
             continue
         elif uses_windows and any(name in series.qualities for series in facts.series):
             left_out[name] = "quality"

@@ -326,16 +326,17 @@ class _SeriesReader:
     def _split_tags(self, tags: Collection[str]) -> dict[str, tuple[str, str]]:
         """Return the machine and the quantity of each tag that is used, for a model that learns each machine."""
         features = self.options.features
-        if self.purpose != "training":
-            pairs = {tag: split_tag(tag, features) for tag in tags if self.windowing.machines_in_tags}
-            has_machines = any(machine for machine, _ in pairs.values())
-            return {tag: pair for tag, pair in pairs.items() if has_machines and pair[1] in features}
-        if not self.keeps_missing or self.windowing.group or any(name in tags for name in features):
+        may_split = self.keeps_missing and not self.windowing.group and not any(name in tags for name in features)
+        if not (may_split if self.purpose == "training" else self.windowing.machines_in_tags):
             return {}
-        pairs = split_tags([tag for tag in tags if tag not in self.options.ignore])
-        self.windowing = replace_in_struct(self.windowing, machines_in_tags=bool(pairs))
-        if pairs:
-            self.notes.append(f"{self.location}: the beginning of each tag names a machine, and the rest a quantity")
+        if features:
+            pairs = {tag: pair for tag in tags if (pair := split_tag(tag, features))[1] in features}
+        else:
+            pairs = split_tags([tag for tag in tags if tag not in self.options.ignore])
+        if not any(machine for machine, _ in pairs.values()):
+            return {}
+        self.windowing = replace_in_struct(self.windowing, machines_in_tags=True)
+        self.notes.append(f"{self.location}: the beginning of each tag names a machine, and the rest a quantity")
         return pairs
 
     def _under_the_jobs_names(self, rows_by_name: dict[str, Array]) -> dict[str, Array]:

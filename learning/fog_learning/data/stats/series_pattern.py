@@ -73,7 +73,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         time, clock = _times(source, timestamps)  # a number beside them is the same in the logger's own unit
     quantity = joined([source.columns[layout[0]].values]) if layout else np.zeros(source.rows, np.int32)
     times = _steady_times(source, clock, quantity)
-    qualities = _qualities(free, layout, quantity)
+    qualities = () if layout else _qualities(free, quantity)
     roles = {**roles, **dict.fromkeys(qualities, "empty")}
     group = SERIES_COLUMN if is_recorded else _find_group(source, roles, times, quantity, layout)
     series = joined([source.columns[group].values, quantity]) if group else quantity
@@ -123,7 +123,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         is_even=is_even or not has_usable_times,
         quantities=int(quantity.max()) + 1 if layout else 0,
         machines=len({machine for machine, _ in split_tags(tags).values()}),
-        qualities=() if layout else qualities,
+        qualities=qualities,
         on_change=tuple(on_change),
         layout=layout,
         counters=_counting_quantities(source, layout, oldest_first(times)) if layout else (),
@@ -144,7 +144,7 @@ def by_quantity(source: DatasetColumns) -> DatasetColumns:
     if found is None or (values := as_numbers(free[found.value])) is None:
         return source
     names = free[found.quantity[0]]
-    for name in _qualities(free, (*found.quantity, found.value), names.values):
+    for name in sorted(free.keys() - {*found.quantity, found.value}):
         values = np.where(bad_readings(name, free[name], values, names.values), np.nan, values)
     columns = {name: column for name, column in source.columns.items() if name != found.value}
     for name, column in _quantity_columns(names, values).items():
@@ -195,19 +195,13 @@ def _steady_times(source: DatasetColumns, clock: Column, quantity: Array) -> Arr
     return undo_clock_changes(table, clock, stretches, quantity).times
 
 
-def _qualities(columns: Mapping[str, Column], layout: tuple[str, ...], quantity: Array) -> tuple[str, ...]:
-    """Return the columns that mark some readings as bad."""
-    if not layout:
-        marks = quality_columns(columns, [name for name, column in columns.items() if column.kind == "number"])
-        return tuple(
-            name
-            for name, marked in marks.items()
-            if bad_wide_readings(name, columns[name], [columns[each] for each in marked], quantity).any()
-        )
-    values = as_numbers(columns[layout[1]])
-    others = [name for name in columns if name not in layout]
+def _qualities(columns: Mapping[str, Column], series: Array) -> tuple[str, ...]:
+    """Return the columns of a wide table that mark some readings as bad."""
+    marks = quality_columns(columns, [name for name, column in columns.items() if column.kind == "number"])
     return tuple(
-        name for name in others if values is not None and bad_readings(name, columns[name], values, quantity).any()
+        name
+        for name, marked in marks.items()
+        if bad_wide_readings(name, columns[name], [columns[each] for each in marked], series).any()
     )
 
 
