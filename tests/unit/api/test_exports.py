@@ -101,6 +101,7 @@ LONG: dict[str, tuple[str, Line]] = {
         "jakość,odczyt,czas,pomiar,jedn",
         lambda t, n, v, ok: f"{'dobra' if ok else 'zła'},{v},{t},{n},{UNITS[n]}",
     ),
+    "error flag": ("wann,was,wieviel,err", lambda t, n, v, ok: f"{t},{n},{v if ok else -9999},{1 - ok}"),
     "microseconds": ("hetki,kohde,arvo,laatu", lambda t, n, v, ok: f"{epoch(t, 10**6)},{n},{v},{192 * ok}"),
     "spreadsheet": ("dag,naam,waarde,geldig", lambda t, n, v, ok: f"{days(t):.8f},{n},{v},{ok:d}"),
 }
@@ -149,11 +150,23 @@ def wide_lines(time_of, cell, end=lambda ok: "") -> list[str]:
 
 @pytest.mark.parametrize(
     ("suffix", "good", "bad"),
-    [("_QUALITY", 192, 0), (".Q", "Good", "Bad"), (" valid", "true", "false"), (" Status", 0, 2**31)],
+    [
+        ("_QUALITY", 192, 0),
+        (".Q", "Good", "Bad"),
+        (" valid", "true", "false"),
+        (" Status", 0, 2**31),
+        ("_ok", 1, 0),
+        (" laatu", 192, 64),
+    ],
 )
 def test_a_wide_export_may_have_a_quality_for_each_quantity(tmp_path, suffix, good, bad):
     header = "time," + ",".join(f"{tag},{tag}{suffix}" for tag in LEVELS)
     assert_is_the_pump(write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{good if ok else bad}")))
+
+
+def test_a_numbered_quality_belongs_to_the_column_before_it(tmp_path):
+    header = "time," + ",".join(f"{tag},Q{number}" for tag, number in NUMBER.items())
+    assert_is_the_pump(write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{192 * ok}")))
 
 
 def test_a_wide_export_may_have_one_quality_for_the_row(tmp_path):

@@ -208,7 +208,8 @@ class _SeriesReader:
 
     def _read_wide(self, names: list[str]) -> SeriesColumns:
         features = self._choose_features(names, self.positions)
-        marks = quality_columns([name for name in names if self._may_be_quality(name)], features)
+        marks = quality_columns(names, features)
+        marks = {name: marked for name, marked in marks.items() if self._may_be_quality(name)}
         kinds = dict.fromkeys(marks, "word") | {self.windowing.label: self._label_kind} | dict.fromkeys(features)
         table, columns = self._read_columns(kinds)
         time, group = self._time_column(table, columns), columns.get(self.windowing.group)

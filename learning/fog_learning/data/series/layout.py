@@ -132,8 +132,10 @@ def _levels_differ(values: Array, names: Array) -> bool:
     if len(found) < 2:
         return False
     low, level, high = np.array([np.quantile(each, (0.25, 0.5, 0.75)) for each in found]).T
-    size = abs(level) + high - low
-    return bool(np.ptp(level) > 3 * np.median(high - low) and size.max() > 1.5 * size.min())
+    spread = high - low
+    size = abs(level) + spread
+    is_unlike = size.max() > 1.5 * size.min() or spread.max() > 2.5 * spread.min()
+    return bool(is_unlike and np.ptp(level) > 3 * np.median(spread))
 
 
 def _are_quantities(name: str, value: str, tags: Collection[str], levels_differ: bool, has_marks: bool) -> bool:

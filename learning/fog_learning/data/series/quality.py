@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.name_words import may_mark_faults, names_series, names_state, split_words
+from fog_common.wire.data.name_words import is_fault_mark, may_mark_faults, names_series, names_state, split_words
 from fog_common.wire.data.readings import FLAG_KEYS, OPC_DA_GOOD, is_bad_mark
 from fog_learning.data.tables.reader import Column
 
@@ -17,9 +18,10 @@ Array = np.ndarray[Any, Any]
 
 MAX_MARKS: Final = 20
 _QUALITY: Final = re.compile(
-    r"(opc ?)?(qual\w*|calidad|güte|(is ?)?(valid\w*|good|gültig\w*)|integrity|questionable|\bqc?\b)( code)?"
+    r"(opc ?)?(qual\w*|calidad|güte|(is ?)?(valid\w*|good|gültig\w*)|integrity|questionable|\bqc?(?![a-z]))( code)?"
 )
 _STATUS: Final = re.compile(r"stat(us|ut)( ?code)?|flag")
+_SUFFIXED: Final = re.compile(r"(.+)[\W_]+(\w+)")
 _NOT_THE_QUANTITY: Final = re.compile(rf"{_QUALITY.pattern}|{_STATUS.pattern}|value|\bval\b|wert")
 
 
@@ -36,7 +38,7 @@ def bad_readings(name: str, marks: Column, values: Array, series: Array) -> Arra
     words = split_words(name)
     is_named = names_quality(name)
     distinct, codes = np.unique(np.where(marks.missing, np.inf, marks.values), return_inverse=True)
-    is_other = not is_named and (names_series(words) or may_mark_faults(words))
+    is_other = not is_named and (names_series(words) or is_fault_mark(words))
     if is_other or marks.kind == "time" or not 1 < len(distinct) <= MAX_MARKS or (np.floor(distinct) != distinct).any():
         return np.zeros(len(values), bool)
     found = [_mark(marks, value) for value in distinct.tolist()]
@@ -47,6 +49,7 @@ def bad_readings(name: str, marks: Column, values: Array, series: Array) -> Arra
     is_flag = is_main and {*found} - {""} == {0, 1} and code == 1 and not _STATUS.search(words)
     key = next((word for word in words.split() if word in FLAG_KEYS), "quality" if is_named or is_flag else "status")
     is_bad = np.array([is_bad_mark(key, mark, code if isinstance(code, int) else None) for mark in found])
+    is_bad &= is_named or not may_mark_faults(words)
     if (is_named or is_main) and not is_bad[usual] and alive[usual] > 0.3 * counts[usual]:
         is_state = np.array([names_state(split_words(str(mark))) for mark in found])
         is_bad |= (alive <= 0.1 * counts) & ~is_state
@@ -64,11 +67,19 @@ def _mark(marks: Column, value: float) -> str | int:
     return {"true": 1, "false": 0}.get(word, marks.words[int(value)])
 
 
-def quality_columns(names: Collection[str], quantities: Collection[str]) -> dict[str, list[str]]:
-    """Return the columns of a wide table that may hold a quality, each with the quantities for which it would hold."""
+def quality_columns(names: Sequence[str], quantities: Collection[str]) -> dict[str, list[str]]:
+    """Return the columns of a wide table that may hold a quality, each with the quantities for which it would hold.
+
+    Such a column is named like a quality, or its name extends that of a quantity in the same way as another's does.
+    """
+    parts = {name: match.groups() for name in names if (match := _SUFFIXED.fullmatch(name)) and match[1] in quantities}
+    suffixes = Counter(suffix for _, suffix in parts.values() if not names_state(suffix.lower()))
+    found = {name: [quantity] for name, (quantity, suffix) in parts.items() if suffixes[suffix] > 1}
     marks = [name for name in names if names_quality(name) or _STATUS.search(split_words(name))]
-    stems = {name: _stem(name) for name in quantities if name not in marks}
-    found = {mark: [name for name, stem in stems.items() if _stem(mark) in (stem, "")] for mark in marks}
+    stems = {name: _stem(name) for name in quantities if name not in marks and name not in found} if marks else {}
+    for mark in marks:
+        before = [name for name in names[: names.index(mark)][-1:] if name in stems and _stem(mark).isdigit()]
+        found[mark] = [name for name, stem in stems.items() if _stem(mark) in (stem, "")] or before
     return {mark: marked for mark, marked in found.items() if marked}
 
 
@@ -79,19 +90,19 @@ def _stem(name: str) -> str:
 def bad_wide_readings(name: str, marks: Column, quantities: Sequence[Column], series: Array) -> Array:
     """Do as `bad_readings` for one of `quality_columns`.
 
-    A `quality` or `status` of the whole row may be that of a product or a machine. So unless it holds the codes of
-    OPC, it counts only if the readings are dead under it.
+    A `quality` or `status` of the whole row may be that of a product or a machine, and `Q1` a flow. So unless it holds
+    the codes of OPC, such a column counts only if the readings are dead under it.
     """
     is_bad = np.logical_or.reduce([bad_readings(name, marks, each.values, series) for each in quantities])
-    if _stem(name) or not is_bad.any():
+    is_attached = _stem(name) != "" and not _stem(name).isdigit()
+    if not is_bad.any() or (is_attached and names_quality(name)):
         return np.asarray(is_bad)
-    has_codes = any(_is_opc_code(_mark(marks, value)) for value in np.unique(marks.values[~marks.missing]).tolist())
+    found = [_mark(marks, value) for value in np.unique(marks.values[~marks.missing]).tolist()]
+    has_codes = OPC_DA_GOOD in found or any(
+        is_bad_mark("status", mark) for mark in found if is_attached or type(mark) is int
+    )
     is_dead = all(_is_alive(each.values, series)[is_bad].mean() <= 0.1 for each in quantities)
-    return np.asarray(is_bad & (has_codes or (is_dead and names_quality(name))))
-
-
-def _is_opc_code(mark: str | int) -> bool:
-    return isinstance(mark, int) and (mark == OPC_DA_GOOD or is_bad_mark("status", mark))
+    return np.asarray(is_bad & (has_codes or (is_dead and (is_attached or names_quality(name)))))
 
 
 def _is_alive(values: Array, series: Array) -> Array:
