@@ -170,6 +170,7 @@ class ExampleMaker:
         for tag, value in reading.values.items():
             machine, quantity = split_tag(tag, self._features)
             by_machine.setdefault(machine, {})[quantity] = value
+        self._splits_by_id |= any(by_machine)
         parts = (reading._replace(machine=machine, values=values) for machine, values in by_machine.items())
         return [pending for part in parts for pending in self._add(part)]
 

@@ -122,3 +122,11 @@ def test_ids_on_a_topic_that_the_model_does_not_take_leave_its_windows_alone():
         for name in ("in", "out"):
             sensor.send(f"p/{name}", {"id": name, "heat": number})
     assert sensor.inputs == [[[n, n + 1, n + 2]] * 2 for n in (0, 3, 6)]
+
+
+def test_a_model_that_found_its_machines_in_the_tags_of_a_log_finds_them_in_messages_too():
+    sensor = FakeSensor(signature_of("heat", "flow", windows=Windowing(2, 2, machines_in_tags=True)))
+    for number in range(8):
+        sensor.send("p", {"pump-1": {"heat": number, "flow": 1}, "pump-2": {"heat": -number, "flow": 2}}, after_s=1)
+    assert [example.details["series"] for example in sensor.examples[-2:]] == ["pump-1", "pump-2"]
+    assert sensor.inputs[-2:] == [[[6, 7], [1, 1]], [[-6, -7], [2, 2]]]
