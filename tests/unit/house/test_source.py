@@ -227,7 +227,7 @@ ALLOWED = {
     "fogctl/fogctl/commands/doctor.py": {"time.time"},  # compared with the other clocks
     "fogctl/fogctl/commands/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
-    **{f"api/foglearn/fleet/{name}.py": {"time.time"} for name in ("ca_folder", "ca_probe")},  # the same
+    **{f"api/foglearn/fleet/{name}.py": {"time.time"} for name in ("ca_folder", "ca_change")},  # the same
     "coordinator/fog_coordinator/shell/broker_certificates.py": {"time.time"},  # whether a certificate ends soon
     "coordinator/fog_coordinator/shell/journal.py": {"time.time"},  # a warning lasts a day, on both coordinators
     "fogctl/fogctl/commands/operators.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
