@@ -65,14 +65,10 @@ class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             seconds = size_bytes / self.receive_bytes_s
         return size_bytes * self.receive_j + self.connected_w * seconds
 
-    def transfer_joules(self, sent_bytes: float, received_bytes: float) -> float:
-        """Return the joules of sending and receiving at the typical rates, without the tail."""
-        return self.send_joules(sent_bytes) + self.receive_joules(received_bytes)
-
     @property
     def end_to_end_j_per_byte(self) -> float:
         """Joules of a byte that one device sends and another receives."""
-        return self.transfer_joules(1, 1)
+        return self.send_joules(1) + self.receive_joules(1)
 
 
 BoardName = Literal["pi5", "pi4", "server"]

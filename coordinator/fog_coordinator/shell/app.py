@@ -63,6 +63,9 @@ Fleet = Annotated[str | None, typer.Option("--fleet", help="Override `fleet` in 
 Folder = Annotated[
     str | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")
 ]
+InstalledFile = Annotated[
+    Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on standard output.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show a traceback for errors, and log in more detail.")]
 
@@ -164,9 +167,7 @@ def install(
 @app.command()
 def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The new archive, such as fleet.tgz.")],
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")
-    ] = None,
+    config: InstalledFile = None,
     state: Folder = None,
     json: Json = False,
     debug: Debug = False,
@@ -222,9 +223,7 @@ def restore(
 
 @app.command()
 def migrate(
-    config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")
-    ] = None,
+    config: InstalledFile = None,
     state: Folder = None,
     json: Json = False,
     debug: Debug = False,

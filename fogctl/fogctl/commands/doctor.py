@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, Refused, TooLarge, Unreachable
+from fog_common.grouping import grouped
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.requests import ListJobs, Ping, ReadAttention
 from fog_common.wire.api.states import PAUSED
@@ -25,7 +26,7 @@ from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.text import format_count, format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.session import Session
 from fogctl.show.attention import attention_text
-from fogctl.show.source_states import Finding, describe_events, source_findings
+from fogctl.show.source_states import describe_events, source_findings
 
 if TYPE_CHECKING:
     from fog_common.wire.api.jobs import JobStatus
@@ -470,10 +471,9 @@ def _check_job_sources(status: JobStatus, serving: ServingInfo) -> list[Check]:
     refusals = [(server.node, server.note) for server in serving.nodes if server.state == "refused"]
     checks += [Check("sources", "warning", f"{job}: {line}") for line in group_nodes_by_text(refusals)]
     # Nodes with the same problem share a line, as when the site's broker is down.
-    nodes_by_problem: dict[tuple[str, str, str], list[Finding]] = {}
-    for finding in source_findings(job, serving):
-        key = (finding.source, mask_paths_and_numbers(finding.text), finding.remedy)
-        nodes_by_problem.setdefault(key, []).append(finding)
+    nodes_by_problem = grouped(
+        ((each.source, mask_paths_and_numbers(each.text), each.remedy), each) for each in source_findings(job, serving)
+    )
     for first, *others in nodes_by_problem.values():
         likewise = f" (likewise on {format_list([other.node for other in others], 3)})" if others else ""
         checks.append(

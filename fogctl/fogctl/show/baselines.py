@@ -18,7 +18,7 @@ def baseline_rows(baseline: Baseline | Mapping[str, Any] | UnsetType | None) -> 
     """Return a row with the best baseline of a comparison or its JSON form, and a warning unless the model beats it."""
     if not baseline:
         return []
-    comparison = baseline if isinstance(baseline, Baseline) else msgspec.convert(baseline, Baseline)
+    comparison = msgspec.convert(baseline, Baseline)
     best = comparison.predictions[0]
     rows = [("baseline", f"{comparison.metric} {format_number(best.value)} with {best.title}")]
     return rows if comparison.beaten else [*rows, ("warning", NOT_BEATEN_WARNING)]

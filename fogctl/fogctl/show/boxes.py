@@ -10,7 +10,7 @@ import io
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_count, printable
 from fogctl.show.output import format_full_table
 
 BOX_COLUMNS: Final = ("class", "score", "left", "top", "right", "bottom")
@@ -30,8 +30,7 @@ def box_lines(predictions: dict[str, Any]) -> list[str]:
         for answer in predictions["answers"]
         for cells in _box_cells(answer, f"({NOTHING})")
     ]
-    noun = "photo" if predictions["rows"] == 1 else "photos"
-    summary = printable(f"{counts_text(predictions['counts'])} in {predictions['rows']} {noun}", 2000)
+    summary = printable(f"{counts_text(predictions['counts'])} in {format_count(predictions['rows'], 'photo')}", 2000)
     return [*format_full_table(("photo", *BOX_COLUMNS), rows), summary]
 
 

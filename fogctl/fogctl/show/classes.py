@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -21,13 +22,8 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
     """Return both tables for a job's `class_metrics` or their JSON form, or no lines if there are no metrics."""
     if not metrics:
         return []
-    class_metrics = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)
-    classes = class_metrics.classes
-    heading = f"classes in the evaluation of round {class_metrics.round}"
-    if len(classes) > MAX_CLASSES_SHOWN:
-        by_recall = sorted(classes, key=lambda class_info: (class_info.recall is None, class_info.recall))
-        classes = tuple(by_recall[:MAX_CLASSES_SHOWN])
-        heading += f", the {MAX_CLASSES_SHOWN} of {len(class_metrics.classes)} with the lowest recall (--json has all)"
+    class_metrics = msgspec.convert(metrics, ClassMetrics)
+    classes, heading = _shown_classes(class_metrics, "recall")
     rows = [
         (
             class_info.name,
@@ -44,6 +40,17 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
         *format_table(("class", "examples", "recall", "precision", "f1"), rows),
         *confusion_matrix_lines(class_metrics),
     ]
+
+
+def _shown_classes(metrics: ClassMetrics | DetectionMetrics, figure: str) -> tuple[Sequence[Any], str]:
+    """Return the classes to list, which are those with the lowest `figure` if there are many, and their heading."""
+    heading = f"classes in the evaluation of round {metrics.round}"
+    if len(metrics.classes) <= MAX_CLASSES_SHOWN:
+        return metrics.classes, heading
+    value = attrgetter(figure.lower())
+    lowest = sorted(metrics.classes, key=lambda info: (value(info) is None, value(info)))[:MAX_CLASSES_SHOWN]
+    heading += f", the {MAX_CLASSES_SHOWN} of {len(metrics.classes)} with the lowest {figure} (--json has all)"
+    return lowest, heading
 
 
 def confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
@@ -75,12 +82,8 @@ def detection_metric_lines(metrics: DetectionMetrics | Mapping[str, Any] | Unset
     """Return the table for a job's `detection_metrics` or their JSON form, or no lines if there are no metrics."""
     if not metrics:
         return []
-    detection = metrics if isinstance(metrics, DetectionMetrics) else msgspec.convert(metrics, DetectionMetrics)
-    classes = detection.classes
-    heading = f"classes in the evaluation of round {detection.round}"
-    if len(classes) > MAX_CLASSES_SHOWN:
-        classes = tuple(sorted(classes, key=lambda info: (info.ap50 is None, info.ap50))[:MAX_CLASSES_SHOWN])
-        heading += f", the {MAX_CLASSES_SHOWN} of {len(detection.classes)} with the lowest AP50 (--json has all)"
+    detection = msgspec.convert(metrics, DetectionMetrics)
+    classes, heading = _shown_classes(detection, "AP50")
     rows = [
         (
             info.name,

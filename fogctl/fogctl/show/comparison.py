@@ -82,7 +82,7 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         for metric in primary_metrics
         for status in statuses
         for job_metric in status.headline
-        if _have_opposite_directions(job_metric, metric)
+        if job_metric.name == metric.name and job_metric.better != metric.better
     }
     comparable_metrics = (
         metric
@@ -125,10 +125,6 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
         for status, curve, best, job_settings in zip(statuses, curves, best_values, settings, strict=True)
     )
     return JobComparison(headline=primary_metrics, by=ranking_metric, target=target, jobs=jobs)
-
-
-def _have_opposite_directions(first: MetricInfo, second: MetricInfo) -> bool:
-    return first.name == second.name and first.better != second.better
 
 
 def _metric_curve(status: JobStatus, metric: MetricInfo) -> list[tuple[RoundInfo, float]]:

@@ -40,7 +40,7 @@ def entry_details(entry: TreeEntry) -> str:
         f"site {entry.site}" if entry.site else "",
         entry.state if entry.state != ONLINE else "",
     ]
-    return ", ".join([part for part in parts if part])
+    return ", ".join(filter(None, parts))
 
 
 def render_text(entries: Sequence[TreeEntry]) -> list[str]:
@@ -54,10 +54,11 @@ def render_text(entries: Sequence[TreeEntry]) -> list[str]:
         children = _fold_leaves(children_by_parent.get(entry.id, []), children_by_parent)
         for index, child in enumerate(children):
             is_last = index == len(children) - 1
+            branch = "└─ " if is_last else "├─ "
             if isinstance(child, str):
-                lines.append(f"{prefix}{child_indent}{'└─ ' if is_last else '├─ '}{child}")
+                lines.append(f"{prefix}{child_indent}{branch}{child}")
             else:
-                walk(child, prefix + child_indent, "└─ " if is_last else "├─ ", "   " if is_last else "│  ")
+                walk(child, prefix + child_indent, branch, "   " if is_last else "│  ")
 
     for root in children_by_parent.get(None, []):
         walk(root, "", "", "")
@@ -68,11 +69,9 @@ def _fold_leaves(
     children: list[TreeEntry], children_by_parent: dict[str | None, list[TreeEntry]]
 ) -> list[TreeEntry | str]:
     """Return the children, with each large group of leaves that have the same details replaced by one line of text."""
-    groups: dict[str, list[TreeEntry]] = {}
-    for child in children:
-        is_leaf = child.id not in children_by_parent
-        group_key = entry_details(child) if is_leaf else child.id
-        groups.setdefault(group_key, []).append(child)
+    groups = grouped(
+        (child.id if child.id in children_by_parent else entry_details(child), child) for child in children
+    )
     folded: list[TreeEntry | str] = []
     for details, group in groups.items():
         if len(group) > MAX_UNFOLDED_LEAVES:
@@ -167,7 +166,7 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
             f"<g><title>{escape_svg(entry_details(entry))}</title>"
             f'<rect x="{x:g}" y="{y:g}" width="{BOX_WIDTH}" height="{BOX_HEIGHT}" rx="3" '
             f'fill="{TIER_COLOURS.get(entry.tier, "#ffffff")}" stroke="#444444"{dashed}/>'
-            f'<text x="{x + 6:g}" y="{y + 14:g}">{escape_svg(_truncate(entry_label(entry)))}</text></g>'
+            f'<text x="{x + 6:g}" y="{y + 14:g}">{escape_svg(printable(entry_label(entry), 32))}</text></g>'
         )
     return "\n".join([*parts, "</svg>", ""])
 
@@ -175,10 +174,6 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
 def escape_svg(text: str) -> str:
     """Escape text, which may come from other nodes, for use in SVG. Control characters are replaced."""
     return escape_html(printable(text))
-
-
-def _truncate(text: str, max_chars: int = 32) -> str:
-    return text if len(text) <= max_chars else text[: max_chars - 1] + "…"
 
 
 def _post_order(children_by_parent: dict[str | None, list[TreeEntry]]) -> list[TreeEntry]:

@@ -52,7 +52,7 @@ def planned_movement_lines(spec: dict[str, Any], dry_run: DryRun) -> Iterator[st
     yield "  1000 samples take " + ", ".join(
         f"{format_step_time(1000 * profile.row_s)} on {node}" for node, profile in node_profiles
     )
-    # What has not been measured on a node is guessed from its tier, the kind of node (such as edge or cloud).
+    # What has not been measured on a node is guessed from its tier.
     guessed = [f"{node} ({', '.join(profile.guessed)})" for node, profile in node_profiles if profile.guessed]
     if guessed:
         yield f"  not measured yet, guessed by tier: {'; '.join(guessed)}"

@@ -13,7 +13,7 @@ from typing import Final
 from fog_common.wire.api.jobs import JobStatus, RoundInfo
 from fog_common.wire.api.slots import SlotInfo
 from fog_common.wire.control.personalised_models import MISSING_MODEL_TEXTS
-from fog_common.wire.text import group_nodes_by_text
+from fog_common.wire.text import format_count, group_nodes_by_text
 from fogctl.show.output import format_metric_value, format_table, metric_label
 
 MAX_NODES_NAMED: Final = 8
@@ -113,8 +113,7 @@ def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
                 format_metric_value(fmean(evaluation.rating for evaluation in same_steps), status.headline[0].unit)
                 for same_steps in zip(*evaluations_by_node, strict=True)
             ]
-            node_word = "nodes" if len(evaluations_by_node) > 1 else "node"
-            rows.append((f"{len(evaluations_by_node)} {kind} {node_word}", ", ".join(means)))
+            rows.append((format_count(len(evaluations_by_node), f"{kind} node"), ", ".join(means)))
     if not rows:
         return []
     return [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows]

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.serving.source_problems import (
     CHECK_SOURCE,
@@ -172,10 +173,9 @@ def describe_events(serving: ServingInfo) -> str:
 def _topic_filters(serving: ServingInfo) -> list[str]:
     """Return a filter for each prefix. Of a topic's last four levels, those that differ become +."""
     topics = [source.events.topic for server in serving.nodes for source in server.sources if source.events]
-    levels_by_prefix: dict[tuple[str, int], list[list[str]]] = {}
-    for topic in topics:
-        levels = topic.rsplit("/", 4)
-        levels_by_prefix.setdefault((levels[0], len(levels)), []).append(levels)
+    levels_by_prefix = grouped(
+        ((levels[0], len(levels)), levels) for levels in (topic.rsplit("/", 4) for topic in topics)
+    )
     return [
         "/".join(level[0] if len(set(level)) == 1 else "+" for level in zip(*group, strict=True))
         for group in levels_by_prefix.values()

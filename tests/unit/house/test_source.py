@@ -212,7 +212,10 @@ ALLOWED = {
         "time.localtime",
     },  # reported in heartbeats, for `fogctl doctor`; the hours of training
     # the time of a frame, a photo or a reading, for its event
-    **{f"agent/fog_agent/sources/{name}.py": {"time.time"} for name in ("frame_reader", "photo_folder", "sensor")},
+    **{
+        f"agent/fog_agent/sources/{name}.py": {"time.time"}
+        for name in ("frame_reader", "photo_folder", "sensor/source")
+    },
     "agent/fog_agent/worker/timestamps.py": {"datetime", "time.time"},  # the time of an event or a flat answer
     "agent/fog_agent/worker/events/publisher.py": {"time.time"},  # the time of a status
     "agent/fog_agent/daemon/recording/writers.py": {"datetime"},  # formats the time of a reading
