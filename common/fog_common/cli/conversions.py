@@ -16,17 +16,17 @@ class LightCommand(TyperCommand):
     """A command that converts only the values that need it."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return skip_needless_conversions(super().get_params(ctx))
+        return _skip_needless_conversions(super().get_params(ctx))
 
 
 class LightGroup(TyperGroup):
     """A group that converts only the values that need it."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return skip_needless_conversions(super().get_params(ctx))
+        return _skip_needless_conversions(super().get_params(ctx))
 
 
-def skip_needless_conversions(parameters: list[Any]) -> list[Any]:
+def _skip_needless_conversions(parameters: list[Any]) -> list[Any]:
     """Let the values pass that have their type already, such as defaults and names, and return the parameters."""
     for parameter in parameters:
         if hasattr(parameter, "type_descriptor"):

@@ -23,9 +23,8 @@ from msgspec.structs import asdict, replace
 from fog_common.bus.address import parse_address
 from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.cli import error_exit, json_envelope, standard_streams
-from fog_common.cli.conversions import LightCommand
+from fog_common.cli.conversions import LightCommand, LightGroup
 from fog_common.cli.extras import require_extra
-from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused, explain_os_error
 from fog_common.ids import validate_id
@@ -41,7 +40,7 @@ SERVICE_CONFIG: Final = Path("/etc/foglearn/coordinator.yaml")
 SERVICE_STATE: Final = Path("/var/lib/foglearn-coordinator")
 
 app = typer.Typer(
-    cls=ProgramGroup,
+    cls=LightGroup,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -102,7 +101,7 @@ def run(
     raise typer.Exit(serve(_load_settings(config, broker, fleet, state, debug)))
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def check(
     config: File = None,
     broker: Broker = None,
@@ -142,7 +141,7 @@ def check(
     raise typer.Exit(0)
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def install(
     config: Annotated[
         Path,
@@ -164,7 +163,7 @@ def install(
     typer.echo(UNIT.install(files, prefix, not no_start, show))
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The new archive, such as fleet.tgz.")],
     config: InstalledFile = None,
@@ -185,7 +184,7 @@ def backup(
     typer.echo(json_envelope.success_json(data) if json else f"wrote {file}, {manifest.summary}\n{hint}")
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="An archive of `fog-coordinator backup`.")],
     config_dir: Annotated[
@@ -221,7 +220,7 @@ def restore(
         typer.echo("\n".join(lines))
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def migrate(
     config: InstalledFile = None,
     state: Folder = None,
