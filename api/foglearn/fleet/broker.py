@@ -10,8 +10,6 @@ A broker is ready when the child itself listens on the port and has answered a C
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import os
 import shutil
 import signal
@@ -19,9 +17,8 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
-from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,7 +27,7 @@ from typing import Final, Literal
 import psutil
 
 from fog_common.errors import Unreachable
-from fog_common.system.child_process import child_environment
+from fog_common.system.child_start import start_child
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import HOST, free_port
 from fog_common.system.threads import start_thread
@@ -43,7 +40,6 @@ READY_TIMEOUT_S: Final = 120.0
 PORT_TRIES: Final = 5
 # MQTT 3.1.1, clean session, keepalive 10 s, client id "ready"; the CONNACK begins with 0x20
 _CONNECT: Final = bytes.fromhex("10 11 0004 4d515454 04 02 000a 0005") + b"ready"
-_PR_SET_PDEATHSIG: Final = 1
 
 
 def find_mosquitto() -> str | None:
@@ -213,50 +209,20 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
     The parent-death signal fires when the forking thread exits, not the process. So the child is started from a
     dedicated thread, which lives as long as the child does.
     """
-    started = threading.Event()
-    result: list[subprocess.Popen[bytes] | OSError] = []
-    preexec = _parent_death_hook(os.getpid())
+    started = Future[subprocess.Popen[bytes]]()
 
     def start_and_wait() -> None:
         try:
-            with contextlib.ExitStack() as stack:
-                out = stack.enter_context(open(log, "ab")) if log else subprocess.DEVNULL
-                # preexec_fn is safe despite the threads, because prctl and getppid take no lock that one could hold.
-                process = subprocess.Popen(
-                    command,
-                    stdin=subprocess.DEVNULL,
-                    stdout=out,
-                    stderr=subprocess.STDOUT,
-                    env=child_environment(),
-                    preexec_fn=preexec,  # noqa: PLW1509
-                )
+            with open(log or os.devnull, "ab") as output:
+                process = start_child(command, output=output, start_new_session=False)
         except OSError as error:
-            result.append(error)
-            started.set()
+            started.set_exception(Unreachable(f"cannot start {command[0]}: {error}"))
             return
-        result.append(process)
-        started.set()
+        started.set_result(process)
         process.wait()
 
     start_thread(f"holds {Path(command[0]).name}", start_and_wait)
-    started.wait()
-    if isinstance(result[0], OSError):
-        raise Unreachable(f"cannot start {command[0]}: {result[0]}")
-    return result[0]
-
-
-def _parent_death_hook(parent: int) -> Callable[[], None] | None:
-    """Return the `preexec_fn` that has Linux kill the child when the process `parent` dies, or None elsewhere."""
-    if not sys.platform.startswith("linux"):
-        return None
-    prctl = ctypes.CDLL(None).prctl  # looked up before the fork
-
-    def preexec() -> None:
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # the parent died before the call
-            os._exit(1)
-
-    return preexec
+    return started.result()
 
 
 def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str | None:

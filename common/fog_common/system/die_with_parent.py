@@ -33,10 +33,10 @@ def die_with_parent(parent_pid: int) -> None:
         os._exit(1)
 
 
-def raise_oom_score() -> None:
+def raise_oom_score(score: int = 500) -> None:
     """Let the kernel kill this child, and not its parent, when memory runs out."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
-        file.write("500")  # from -1000 (never kill) to 1000 (kill first)
+        file.write(str(score))  # from -1000 (never kill) to 1000 (kill first)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 from math import inf
@@ -10,6 +11,13 @@ from typing import Final
 from fog_common.errors import TooLarge
 
 _LENGTH: Final = struct.Struct("<I")
+
+
+def is_readable(fd: int, wait_s: float | None) -> bool:
+    """Wait until reading would not block. Unlike `select.select`, it takes descriptors of any number."""
+    poll = select.poll()
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(None if wait_s is None else 1000 * max(0.0, wait_s)))
 
 
 def send_frame(sock: socket.socket, content: bytes) -> None:

@@ -13,9 +13,9 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
+from fog_common.system.die_with_parent import raise_oom_score
 from fog_common.wire.text import printable
 from fog_learning.training.process import pipe
 
@@ -34,8 +34,7 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
     provider = sys.argv[2]
     threads = int(sys.argv[3])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would hold inputs
-    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
-        file.write("1000")  # the OOM killer takes this process first, and the worker carries on
+    raise_oom_score(1000)  # the OOM killer takes this process first, and the worker carries on
     sessions: dict[int, Any] = {}
     while True:
         try:

@@ -17,7 +17,6 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import inf
-from select import POLLIN, poll
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -26,6 +25,7 @@ from fog_common.errors import OpError
 from fog_common.system import child_process
 from fog_common.system.child_process import resident_bytes
 from fog_common.system.child_start import module_command, start_child
+from fog_common.system.framing import is_readable
 from fog_learning.serving.inference.session import Feed
 from fog_learning.serving.providers.comparison import Outputs
 from fog_learning.training.process import pipe
@@ -111,9 +111,7 @@ class ProviderProcess:
         self._is_busy_for_long = is_awaited is None
         self._send(command, arrays, self._limits.load_s if self._is_busy_for_long else self._limits.run_s)
         if is_awaited is not None:
-            poller = poll()
-            poller.register(self._socket, POLLIN)
-            while not poller.poll(1000 * POLL_S):
+            while not is_readable(self._socket.fileno(), POLL_S):
                 if not is_awaited():
                     self._is_busy_for_long = True
                     threading.Thread(target=self._discard_reply, name=self._provider, daemon=True).start()

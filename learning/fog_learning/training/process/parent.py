@@ -10,7 +10,6 @@ import json
 import math
 import os
 import re
-import select
 import signal
 import socket
 import subprocess
@@ -27,6 +26,7 @@ from fog_common.compat.version import version
 from fog_common.disclosure import Problem, public
 from fog_common.errors import OpError, Refused
 from fog_common.system import child_process as children
+from fog_common.system.framing import is_readable
 from fog_common.wire.data.inputs import valid_libraries
 from fog_common.wire.text import printable
 from fog_learning.job.learner import LearnerSection
@@ -68,7 +68,7 @@ class OutputForwarder:
     def drain(self) -> None:
         """Log the lines that are in the pipe now. Any thread may call it, as before a debugger's prompt."""
         with self._read_lock:
-            if self._ended or not _is_readable(self._fd, 0.0):
+            if self._ended or not is_readable(self._fd, 0.0):
                 return
             chunk = os.read(self._fd, 1 << 16)
             *lines, partial_line = (self._partial_line + chunk).split(b"\n")
@@ -82,7 +82,7 @@ class OutputForwarder:
 
     def _read(self) -> None:
         while not self._ended:
-            _is_readable(self._fd, None)
+            is_readable(self._fd, None)
             self.drain()
             if self._byte_count > THROTTLE_AFTER_BYTES:
                 time.sleep(0.01)
@@ -424,7 +424,7 @@ class _Child:
             EOFError: The process has ended, even if one of its forks still holds the socket open.
         """
         deadline = time.monotonic() + timeout_s
-        while not _is_readable(self.socket.fileno(), min(0.1 if is_throttled() else 1.0, deadline - time.monotonic())):
+        while not is_readable(self.socket.fileno(), min(0.1 if is_throttled() else 1.0, deadline - time.monotonic())):
             if self.process.poll() is not None:
                 raise EOFError
             if is_throttled():
@@ -437,7 +437,7 @@ class _Child:
     def read_stack_dump(self, wait_s: float = 0.0) -> str:
         """Return faulthandler's output, which arrives in many small writes."""
         text = b""
-        while _is_readable(self._stack_fd, 0.1 if text else wait_s) and len(text) < 1 << 20:
+        while is_readable(self._stack_fd, 0.1 if text else wait_s) and len(text) < 1 << 20:
             chunk = os.read(self._stack_fd, 1 << 16)
             if not chunk:
                 break
@@ -458,12 +458,6 @@ def _call_text(call: str, values: Mapping[str, Any]) -> str:
     if details:
         text += f" ({', '.join(details)})"
     return text
-
-
-def _is_readable(fd: int, wait_s: float | None) -> bool:
-    poll = select.poll()
-    poll.register(fd, select.POLLIN)
-    return bool(poll.poll(None if wait_s is None else 1000 * max(0.0, wait_s)))
 
 
 def _terminate_child(
