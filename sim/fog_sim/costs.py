@@ -1,7 +1,6 @@
 """Estimates the FLOPs of ops, from which the simulator derives their durations, and opens the backends that run them.
 
-A backend holds the model and the data on which ops run. The ops really compute their values. Only their time is
-modelled.
+The ops really compute their values. Only their time is modelled.
 
 A job trains either a model that its file describes, whose FLOPs can be calculated, or a Learner, which is timed in a
 dry run.
@@ -23,7 +22,7 @@ from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, TRAINING_STEP_COST, value_bytes
 from fog_learning.core.costs.sums import sums_steps
 from fog_learning.core.method import Method
-from fog_learning.core.op import BATCH_SHARE_PARAM, Workload
+from fog_learning.core.op import BATCH_SHARE_PARAM, Arguments, Workload
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.job.batch_rows import batch_rows
 from fog_learning.job.sections import JobFile
@@ -99,7 +98,7 @@ class OpCosts(Struct, frozen=True):
             down_bytes,
         )
 
-    def flops(self, op: str, params: Mapping[str, float | int | str]) -> float:
+    def flops(self, op: str, params: Arguments) -> float:
         """Return the FLOPs of one run of an op. An op that the method lacks costs nothing, since it fails at once."""
         share = float(params.get(BATCH_SHARE_PARAM, 1.0))
         if op in self.measured_flops:
@@ -189,9 +188,11 @@ def torch_backend(
             backend = open_backend("baseline", job, slots, roster_size, paths=paths)
         costs = replace(model_costs(job, resolve_model(job.model, None, 1), 0, roster_size), steps_of=lambda slot: 1)
     elif job.fits_from_sums:
-        backend, costs = _sums_backend(job, slots, roster_size, weights=weights, inherited=inherited, paths=paths)
+        backend, costs = _numpy_backend(
+            "sums", job, slots, roster_size, weights=weights, inherited=inherited, paths=paths
+        )
     elif job.finds_objects:
-        backend, costs = _detector_backend(job, slots, roster_size, weights=weights, paths=paths)
+        backend, costs = _numpy_backend("detector", job, slots, roster_size, weights=weights, paths=paths)
     else:
         backend, costs = _model_backend(
             job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited, paths=paths
@@ -220,24 +221,17 @@ def _model_backend(
     return backend, costs
 
 
-def _sums_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
+def _numpy_backend(
+    name: str, job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
 ) -> tuple[Backend, OpCosts]:
-    from fog_learning.training.backends.sums import SumsBackend
+    """Open the backend of a model from sums or of a detector, whose steps follow from a slot's number of rows."""
+    backend: Any = open_backend(name, job, slots, roster_size, evaluates=True, **backend_options)
 
-    backend = SumsBackend(job, slots, roster_size, evaluates=True, **backend_options)
-    costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
-    return backend, replace(costs, steps_of=lambda slot: sums_steps(job, backend.spec, backend.count_rows(slot)))
+    def steps_of(slot: int) -> int:
+        rows = backend.count_rows(slot)
+        return sums_steps(job, backend.spec, rows) if job.fits_from_sums else job.train.steps_for(rows, 1)
 
-
-def _detector_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
-) -> tuple[Backend, OpCosts]:
-    from fog_learning.training.backends.detector import DetectorBackend
-
-    backend = DetectorBackend(job, slots, roster_size, evaluates=True, **backend_options)
-    costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
-    return backend, replace(costs, steps_of=lambda slot: job.train.steps_for(backend.count_rows(slot), 1))
+    return backend, replace(model_costs(job, backend.spec, backend.rows.test_count(), roster_size), steps_of=steps_of)
 
 
 def _learner_backend(

@@ -3,8 +3,6 @@
 A simulated fleet takes the job up to its start, so the placement of its tasks (the server, the trainers and so on), the
 checks of its data and the input scaling are the same as in the simulator. From there `DirectTasks` calls the tasks'
 event handlers directly, without a network or modelled time.
-
-The backend holds the model and the data, and runs the ops.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ def nodes_of_groups(groups: Sequence[Group]) -> list[NodeSpec]:
         else:
             names = group.sites
         sites.setdefault(group.tier, []).extend(site for site in names for _ in range(group.per_site))
-    return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
+    return _name_nodes(sites)
 
 
 def flat_fleet(nodes: int, tier: str = "edge", site: str = "home") -> list[NodeSpec]:
@@ -107,10 +107,14 @@ def _leaf_tier(job: JobFile) -> str:
     return min(job.nodes.select.tier, key=TIERS.index, default="edge")
 
 
-def _name_nodes(tier: str, sites: list[str]) -> list[NodeSpec]:
-    first = 2 if tier == "cloud" else 1  # cloud-1 always exists
-    digits = len(str(len(sites)))
-    return [NodeSpec(f"{tier}-{index:0{digits}d}", tier, site) for index, site in enumerate(sites, first)]
+def _name_nodes(sites_by_tier: dict[str, list[str]]) -> list[NodeSpec]:
+    """Return one node for each listed site, numbered within its tier."""
+    return [
+        NodeSpec(f"{tier}-{index:0{len(str(len(sites)))}d}", tier, site)
+        for tier in TIERS
+        if (sites := sites_by_tier.get(tier))
+        for index, site in enumerate(sites, 2 if tier == "cloud" else 1)  # cloud-1 always exists
+    ]
 
 
 def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSpec]:
@@ -125,7 +129,7 @@ def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSp
         if layer.on != "member":
             prefix = "site" if layer_index == 0 else f"{layer.on}-site"
             sites.setdefault(layer.on, []).extend(f"{prefix}-{number}" for number in range(1, cluster_count + 1))
-    return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
+    return _name_nodes(sites)
 
 
 def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:

@@ -2,16 +2,18 @@
 
 The coordinator, each node's agent and each job's workers run their real logic, their `core`. Machines and links are
 modelled. A node has a tier, its class of hardware (`thing`, `edge`, `fog` or `cloud`), and a site, within which the
-`d2d` (device to device) link is used. A backend holds a job's model and data, and runs its ops.
+`d2d` (device to device) link is used.
 """
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
 import random
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TextIO
 
@@ -36,7 +38,6 @@ from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend
 from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
-from fog_sim.garbage_collector import scaled_gc_threshold
 from fog_sim.interfaces import NetworkInterface, Port
 from fog_sim.links import WIRED, CellModel, Fleet, LinkModel, NodeModel, TierModel
 from fog_sim.mobility import Mobility
@@ -48,6 +49,10 @@ from fog_sim.radio.station import BaseStation
 from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.virtual_time import Kernel
 from fog_sim.worker import SharedBackend, all_slots
+
+OBJECTS_PER_NODE: Final = 700
+"""The number of new objects that triggers a collection in CPython 3.11, and so in each process of a live fleet."""
+
 
 NODELESS_FAULTS: Final = {
     "kill_coordinator",
@@ -466,3 +471,18 @@ class Simulation:
 
 def _scale_link(link: LinkModel, factor: float) -> LinkModel:
     return msgspec.structs.replace(link, up_bytes_s=link.up_bytes_s * factor, down_bytes_s=link.down_bytes_s * factor)
+
+
+@contextmanager
+def scaled_gc_threshold(nodes: int) -> Iterator[None]:
+    """Raise the collection threshold in proportion to the number of nodes.
+
+    With the default threshold, the collector keeps traversing all nodes and finds nothing, because events leave no
+    reference cycles behind.
+    """
+    old_threshold = gc.get_threshold()
+    gc.set_threshold(max(old_threshold[0], OBJECTS_PER_NODE * nodes), *old_threshold[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*old_threshold)

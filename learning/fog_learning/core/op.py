@@ -1,4 +1,4 @@
-"""`Op`, which describes a named tensor computation such as `train`, and helpers that estimate its cost.
+"""`Op`, which describes an op, and helpers that estimate its cost.
 
 A job consists of tasks, such as a server and trainers. They request ops by name, and a backend, which holds the model
 and the data, runs them.

@@ -1,6 +1,6 @@
 """The round log, which tracks rounds from their opening until they enter the job's history.
 
-It belongs to the job's root. A round's record has its metrics in `numbers`.
+It belongs to the job's root.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Trains a detector's head for one round on one node's photos."""
+"""Trains a detector's head for one round on one node's photos.
+
+The optimiser gets far in the few steps of a round, and keeps nothing between rounds. It follows Muon (Jordan and
+others, 2024): the step for a hidden layer is its averaged gradient with all singular values set to about 1, so that
+rare features are learnt as fast as common ones.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +16,20 @@ import numpy as np
 from fog_learning.data.random_streams import stream
 from fog_learning.detection.head import HeadPass
 from fog_learning.detection.loss import class_weights, photo_loss
-from fog_learning.detection.optimiser import Optimiser
 from fog_learning.models.boxes import Array
+from fog_learning.models.detector import WEIGHT_PREFIX
 from fog_learning.models.spec import ModelSpec
+
+MOMENTUM: Final = 0.7
+HIDDEN_RATE: Final = 10.0
+"""The singular values of a hidden layer's step, as a multiple of the learning rate."""
+OUTPUT_RATE: Final = 0.3
+"""The root mean square of the step of the last layer and of a bias, as a multiple of the learning rate."""
+NEWTON_SCHULZ: Final = (3.4445, -4.775, 2.0315)
+"""The coefficients of x, x³ and x⁵ in a polynomial that takes singular values to about 1 when it is repeated."""
+NEWTON_SCHULZ_STEPS: Final = 5
+TINY: Final = 1e-12
+
 
 MIN_EPOCH_PHOTOS: Final = 48
 """A node with fewer photos goes through them several times in an epoch."""
@@ -83,3 +99,38 @@ def _batches(photos: int, epochs: float, batch_size: int, rng: np.random.RandomS
     count = _photo_count(photos, epochs)
     order = np.concatenate([rng.permutation(photos) for _ in range(ceil(count / photos))])[:count]
     return np.array_split(order, step_count(photos, epochs, batch_size))
+
+
+class Optimiser:
+    """Changes `weights` in place."""
+
+    def __init__(self, weights: dict[str, Array]) -> None:
+        self._weights = weights
+        self._means = {name: np.zeros_like(values) for name, values in weights.items()}
+
+    def step(self, gradients: Mapping[str, Array], rate: float) -> None:
+        for name, gradient in gradients.items():
+            mean = self._means[name]
+            mean *= MOMENTUM
+            mean += gradient
+            direction = MOMENTUM * mean + gradient
+            direction /= float(np.linalg.norm(direction)) + TINY
+            if direction.ndim > 1 and name != f"{WEIGHT_PREFIX}output.weight":
+                self._weights[name] -= rate * HIDDEN_RATE * _orthogonalised(direction)
+            else:
+                # The tensor is scaled as a whole, so the weights of a class that this node lacks hardly move.
+                self._weights[name] -= rate * OUTPUT_RATE * direction.size**0.5 * direction
+
+
+def _orthogonalised(kernel: Array) -> Array:
+    """Bring the singular values of a kernel, whose norm is at most 1, near to 1."""
+    linear, cubic, quintic = NEWTON_SCHULZ
+    matrix = kernel.reshape(len(kernel), -1)
+    # The polynomial is applied to the small Gram matrix, so that the wide one is multiplied only twice.
+    gram = matrix @ matrix.T
+    product = identity = np.eye(len(gram), dtype=gram.dtype)
+    for _ in range(NEWTON_SCHULZ_STEPS):
+        factor = linear * identity + cubic * gram + quintic * gram @ gram
+        gram = factor @ gram @ factor
+        product = factor @ product
+    return np.asarray(product @ matrix).reshape(kernel.shape)

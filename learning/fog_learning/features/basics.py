@@ -7,9 +7,9 @@ the number of nodes with data.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import Final, get_args
+from typing import Any, Final, get_args
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import Evaluation, FixedScale, JobFile, Partition
 from fog_learning.models import check_model, is_custom_model, resolve_model
+from fog_learning.models.groups import model_sections
 
 MAX_KEPT_MODELS: Final = 10
 """The most models of earlier rounds that a job may keep. The root holds them in memory until it sends the result."""
@@ -49,6 +50,14 @@ def has_known_method(job: JobFile) -> bool:
 
 def is_neither_fedavg_nor_fog(job: JobFile) -> bool:
     return method_of(job).name not in ("fedavg", "fog")
+
+
+def refuse_in_other_sections(job: JobFile, is_model: Callable[[Any], bool], names: str) -> None:
+    """Refuse these models as the model of a group of nodes (`models`) or of one source of data (`data.views`)."""
+    view_models = [view.model for view in job.data.resolved_views.values()]
+    if any(map(is_model, (*model_sections(job).values(), *view_models))):
+        key = "models" if job.models else "data.views"
+        raise ConfigError(f"{key}: only the job's own section `model` can name {names}")
 
 
 def check_sections(job: JobFile) -> None:

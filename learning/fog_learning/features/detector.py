@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.core.method import DETECTOR_METHODS
+from fog_learning.features.basics import refuse_in_other_sections
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.detector import DEFAULT_SOURCE, TRAIN_DEFAULTS, is_detector
 from fog_learning.job.model_traits import DETECTOR
 from fog_learning.job.sections import JobFile, Train
-from fog_learning.models.groups import model_sections
 
 DOCS_HINT: Final = "see `fogctl docs train-a-detector`"
 _OWN_LOOP: Final = "a detector has its own loss and optimiser; remove the key"
@@ -24,10 +24,7 @@ def check_other_models(job: JobFile) -> None:
     """Refuse `loss: boxes` without a detector, and a detector for a group of nodes or for one source of data."""
     if is_detector(job.model):
         return
-    view_models = [view.model for view in job.data.resolved_views.values()]
-    if any(map(is_detector, (*model_sections(job).values(), *view_models))):
-        key = "models" if job.models else "data.views"
-        raise ConfigError(f"{key}: only the job's own section `model` can name {DETECTOR}")
+    refuse_in_other_sections(job, is_detector, DETECTOR)
     if job.finds_objects and "registry" not in job.model:
         raise ConfigError(f"loss: boxes needs `model: {{name: {DETECTOR}}}`; {DOCS_HINT}")
 

@@ -7,12 +7,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_learning.features.basics import refuse_in_other_sections
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.model_traits import KMEANS, RIDGE, models_where, traits_of
 from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.job.sums import UNKNOWN_KEY, UNSEEN_MACHINES_KEY, is_from_sums
-from fog_learning.models.groups import model_sections
 
 _MODELS: Final = models_where(lambda traits: traits.is_from_sums)
 _NO_STEPS: Final = "a model from sums takes no training steps; remove the key"
@@ -22,11 +22,8 @@ _STAY_ON_NODE: Final = "a model from sums is the same wherever the examples are;
 
 
 def check_other_models(job: JobFile) -> None:
-    """Refuse a model from sums as the model of a group of nodes (`models`) or of one source of data (`data.views`)."""
-    view_models = [view.model for view in job.data.resolved_views.values()]
-    if not job.fits_from_sums and any(map(is_from_sums, (*model_sections(job).values(), *view_models))):
-        key = "models" if job.models else "data.views"
-        raise ConfigError(f"{key}: only the job's own section `model` can name {_MODELS}")
+    if not job.fits_from_sums:
+        refuse_in_other_sections(job, is_from_sums, _MODELS)
 
 
 def _with_implied_keys(job: JobFile) -> JobFile:

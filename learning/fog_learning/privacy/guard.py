@@ -2,12 +2,15 @@
 
 DP protects either each row, by DP-SGD on the node, or each node, by noise that the server adds to the mean of the
 updates. sigma is the noise multiplier, and rate the probability that a row is in a batch.
+
+Evaluations get a fixed share of the job's budget ε. Their cost is a `Charge(sigma, sample_rate, steps)`, which stands
+for `steps` runs of the Gaussian mechanism.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from math import prod
+from math import prod, sqrt
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -28,10 +31,13 @@ from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.core.registry import method_of
 from fog_learning.job.privacy import DifferentialPrivacy
 from fog_learning.job.sections import JobFile
-from fog_learning.privacy.evaluation_plan import planned_evaluations
 from fog_learning.privacy.noise import DpSgdMechanism, SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.strategies.dp_fedavg import PrivateMean
+
+EVALUATION_BUDGET_SHARE: Final = 0.1
+"""The evaluations' share of the job's budget in Rényi DP. It raises the noise of training by at most about 5 %."""
+
 
 PUBLIC_METRICS: Final = ("examples", "steps")
 """The metrics of a private training that may leave the node."""
@@ -347,3 +353,23 @@ def _save_evaluation(log: TaskLog, evaluation: _SavedEvaluation) -> None:
         raise OpError("privacy.dp: an evaluation cannot be saved; check the space and the owner of the state folder")
     # Each evaluation has two records, one with its noise and one with its result.
     log.trim(record_number + 1 - 2 * CACHED_RESULTS)
+
+
+def planned_evaluations(job: JobFile) -> dict[Purpose, Charge]:
+    """Return the noise and the number of one node's evaluations, or {} if the job does not evaluate privately.
+
+    The final evaluation gets half of the share and the earlier ones divide the rest, so the error bar of the final
+    result does not grow with the number of rounds.
+    """
+    dp = job.privacy.per_row_dp
+    if dp is None or not job.evaluates_privately:
+        return {}
+    # A run costs Rényi DP in proportion to 1/sigma², so a fraction f of a budget needs 1/sqrt(f) times the noise.
+    sigma = noise_multiplier(dp.epsilon, dp.delta, sample_rate=1.0, steps=1) / sqrt(EVALUATION_BUDGET_SHARE)
+    earlier_evaluations = (job.train.rounds - 1) // job.evaluation.every
+    if not earlier_evaluations:
+        return {"final_evaluation": Charge(sigma, 1.0, 1)}
+    return {
+        "final_evaluation": Charge(sigma * sqrt(2), 1.0, 1),
+        "evaluation": Charge(sigma * sqrt(2 * earlier_evaluations), 1.0, earlier_evaluations),
+    }

@@ -1,7 +1,6 @@
 """FedAvg, and the server's weighted mean of a round's updates, which does not depend on their order.
 
-`accumulate`, `accumulate_all` and `mean` are ops: computations that a server requests by name. An op takes named inputs
-and scalar params, and returns named outputs and metrics.
+`accumulate`, `accumulate_all` and `mean` are ops.
 
 A running sum holds Σ n·w in float64, where w are an update's weights and n its examples, and holds Σ n under the key
 `#n`. So memory does not grow with the number of updates.

@@ -1,8 +1,4 @@
-"""Personalises a model with a few steps of plain SGD on one slot.
-
-Both functions are ops. An op takes named inputs and scalar params, and returns named outputs and metrics. The backend
-holds the model and the rows.
-"""
+"""Personalises a model with a few steps of plain SGD on one slot."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Training and evaluation on a slot. The loop itself is in `local_loop.py`.
 
-The functions here are ops: computations that a node's task requests by name. An op takes named inputs (mostly weights)
-and scalar params, and returns named outputs and metrics. Its backend holds the job, the model and the rows.
+Under differential privacy an evaluation only counts the correct predictions, because that count has sensitivity 1.
+Noise is added to it elsewhere.
 
 The input and output called `own` holds the node's personalised tensors, which are not aggregated. It consists of whole
 blocks, the top-level submodules of the model.
@@ -9,7 +9,9 @@ blocks, the top-level submodules of the model.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from math import sqrt
 from typing import Any, Final
@@ -17,6 +19,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from fog_common.runtime.machine import Metrics
 from fog_learning.core.arrays import TRACKING_PREFIX, parse_block_names
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import CONSUME_PARAM, Arguments
@@ -25,10 +28,14 @@ from fog_learning.core.torch_weights import Weights, as_arrays, select_blocks
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.training.answer_counts import counts_answers
+from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.batch_size import evaluation_batch_size
+from fog_learning.training.dp.row_isolation import isolate_rows
 from fog_learning.training.local_loop import GradientFn, check_finite, evaluate_rows, steps_of_round, train_round
+from fog_learning.training.losses import count_correct_rows
 from fog_learning.training.packed_rows import SharedRows
-from fog_learning.training.private_evaluation import count_correct
+from fog_learning.training.seeding import seed_from_secret
 
 DRY_RUN_BATCH_ROWS: Final = 8
 """The expected batch size in a dry run of DP-SGD, large enough that the sampled batch is hardly ever empty."""
@@ -202,3 +209,26 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         {name: delta + old_correction[name] if old_correction else delta for name, delta in correction_delta.items()}
     )
     return {"weights": weights, "correction": correction}, {}
+
+
+def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
+    """Return the metrics `examples` and `correct`. Later mappings in `weights` override earlier ones.
+
+    A user's own module gets one row at a time, and its state is restored after each, because it may let one row affect
+    the others. The built-in layers do not.
+    """
+    module = backend.models.module().eval()
+    is_custom_module = bool(backend.models.spec.factory)
+    batch_size = 1 if is_custom_module else evaluation_batch_size(backend)
+    backend.models.load(module, *weights)
+    correct = 0
+    if is_custom_module:
+        seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random numbers of all later ones
+    # Either context yields the function that restores the module's state. For built-in layers it does nothing.
+    row_isolation = isolate_rows(module) if is_custom_module else nullcontext(lambda: None)
+    with torch.no_grad(), row_isolation as restore_state:
+        for start in range(0, len(rows), batch_size):
+            x, y = rows.take(slice(start, start + batch_size))
+            correct += count_correct_rows(module(x).reshape(len(y), -1), y)
+            restore_state()
+    return {"examples": float(len(rows)), "correct": float(correct)}

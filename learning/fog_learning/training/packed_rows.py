@@ -1,7 +1,5 @@
 """Packs training rows for other nodes, and validates those that arrive. The job must allow sharing them.
 
-The `backend` holds the job, its model and the local rows.
-
 Packed rows are a dict of tensors. `x` (rows, …) and `y` (rows,) are as stored, and the model takes (x - `shift`) /
 `divide`. A regression also has `target_shift` and `target_divide`, which scale `y` in the same way.
 """

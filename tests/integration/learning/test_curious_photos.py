@@ -15,8 +15,7 @@ from fog_learning.sums.baseline.photos.fitter import PhotoFitter
 from fog_learning.sums.baseline.photos.outputs import SceneScorer
 from fog_learning.sums.baseline.teaching.refit import MachineRefit
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, Lesson, MachineData
-from fog_learning.training.backends.baseline.photo_parts import PhotoParts
-from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend
+from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend, PhotoParts
 from support.few import tiered_cases
 
 PLACES, WIDTH = 64, 96

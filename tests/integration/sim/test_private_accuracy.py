@@ -10,7 +10,7 @@ from fog_common.privacy.error_bar import ERROR_BAR, ERROR_BAR_EXPLANATION
 from fog_common.privacy.ledger import epsilon_spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadTop
 from fog_learning.core.evaluation.noisy_accuracy import Z_95
-from fog_learning.privacy.evaluation_plan import planned_evaluations
+from fog_learning.privacy.guard import planned_evaluations
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule

@@ -43,7 +43,7 @@ from fog_learning.protocols.evaluator.remote import EvaluationRequest, Evaluatio
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Return the state machine for the participant that `peer` describes."""
+    """Return the state machine of the task `peer`."""
     if peer.role == "center":
         return Center(plan=plan, round_log=round_log_of(job))
     return SampleSource(slot=peer.slot)

@@ -47,11 +47,7 @@ _WITHHOLDS_REASON: Final = "withholds evaluation results (policy in its agent's 
 
 
 class Converter(Machine, kw_only=True):
-    """Converts the model, checks the loss of quality, and finishes the job with the files or a reason for failing.
-
-    An `OpCompleted` event has the `tag` of the request, the op's metrics as `numbers`, and references to its outputs as
-    `refs`.
-    """
+    """Converts the model, checks the loss of quality, and finishes the job with the files or a reason for failing."""
 
     precision: Precision
     node: str

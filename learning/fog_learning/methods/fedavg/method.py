@@ -29,7 +29,7 @@ from fog_learning.protocols.star.trainer import Trainer
 
 
 def build(job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
-    """Return the event handler that plays the role of `peer`, which is one participant of the job."""
+    """Return the state machine of the task `peer`."""
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     machine = star.build(job, plan, peer)

@@ -26,9 +26,8 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     round, using `objective` and `costs`. With `topology: auto` it means `vertical`, for which the tree is chosen.
     """
     local_steps: Count | Literal["auto"] = 10
-    """The number of optimiser steps that each trainer (a node with data) takes in a round. With `movement`, this is
-    the number of time intervals in a round, in each of which new examples arrive. With `auto`, the root chooses the
-    number for each round.
+    """The number of optimiser steps that each trainer takes in a round. With `movement`, this is the number of time
+    intervals in a round, in each of which new examples arrive. With `auto`, the root chooses the number for each round.
     """
     prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""

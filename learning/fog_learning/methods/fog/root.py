@@ -1,8 +1,7 @@
 """The server at the top of fog learning's tree of clusters, which turns the tree's mean into the next global model.
 
-The root is the *head* (the aggregating parent) of the top cluster, whose *members* are trainers or the heads of lower
-clusters. It opens a round by sending each member a *call* with the weights. `method.py` describes the protocol and its
-ops.
+The root is the *head* of the top cluster, whose *members* are trainers or the heads of lower clusters. It opens a round
+by sending each member a *call* with the weights. `method.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The mixer of multi-agent Q-learning, which drives the rounds and combines the agents' Q-values.
 
 It combines them by a sum (vdn: value decomposition, Sunehag et al. 2018) or by a learned network (qmix, Rashid et al.
-2018). It is a state machine that turns events into commands.
+2018).
 
 The other tasks of the job are the agents and the world. Each agent trains its own network from its replay buffer, and
 is known by its slot, its number in the team. The world runs the environment. This is one attempt at a round, with

@@ -4,8 +4,8 @@ The agents supply the actions, and each is known by its slot, its number in the 
 the rounds, and makes a new attempt at a round after a failure. `fog_learning.methods.marl.mixer` describes the
 protocol.
 
-The world is a state machine that turns events into commands. The environment itself runs in ops. It saves no
-checkpoints, because its episodes depend only on the job's seed, the round and the actions.
+The environment itself runs in ops. It saves no checkpoints, because its episodes depend only on the job's seed, the
+round and the actions.
 """
 
 from __future__ import annotations

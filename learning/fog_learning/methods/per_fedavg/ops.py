@@ -1,6 +1,6 @@
 """The local training of Per-FedAvg, which makes a model good after one further gradient step on a node's data.
 
-It follows Fallah et al. 2020, Algorithm 1, with the two approximations of section 5. `train_meta` is an op.
+It follows Fallah et al. 2020, Algorithm 1, with the two approximations of section 5.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The helper task, which computes later blocks (groups of layers) of a served model that is split across nodes.
 
 An *entry* task on another node receives the requests and computes the model's first blocks. A *chain* is the sequence
-of tasks that its *rows* (one example's activations each) then pass through, as chosen by the coordinator. The model's
-outputs are called *scores*. A *release* describes one model version, and its `export` holds the ONNX files.
+of tasks that its rows then pass through, as chosen by the coordinator. The model's outputs are called *scores*. A
+*release* describes one model version, and its `export` holds the ONNX files.
 
 The op `advance` runs rows through the loaded blocks. The job's placement calls helpers "segment" tasks (ADR 33).
 """

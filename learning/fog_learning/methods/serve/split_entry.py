@@ -1,9 +1,9 @@
 """The entry task, which receives a node's inference requests, for a model that is split across nodes (ADR 33).
 
-The entry computes the model's first blocks (groups of layers). A *row* (one example of a request) may finish there
-through an early exit. The other rows are sent along a *chain* of *helper* tasks on other nodes, which compute the later
-blocks and return the *scores*, the model's outputs. A *route* is a chain whose first blocks are loaded on this node. A
-*release* describes one model version, with its ONNX files (`export`) and its chains (`split`).
+The entry computes the model's first blocks (groups of layers). A row may finish there through an early exit. The other
+rows are sent along a *chain* of *helper* tasks on other nodes, which compute the later blocks and return the *scores*,
+the model's outputs. A *route* is a chain whose first blocks are loaded on this node. A *release* describes one model
+version, with its ONNX files (`export`) and its chains (`split`).
 
 A helper that runs the whole model may be sent a request as it is, in place of rows (ADR 106).
 

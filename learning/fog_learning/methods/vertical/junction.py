@@ -2,8 +2,8 @@
 
 Several sources see different views (sets of features) of the same examples. Each `source` has a slot, and runs its own
 copy of the model's first blocks of layers, called its branch. The junction joins the branches' outputs and computes the
-first segment of the shared blocks. Later segments may run on other nodes (`segment`). Each of these participants is a
-task, and holds its parameters and their optimiser state.
+first segment of the shared blocks. Later segments may run on other nodes (`segment`). Each of these tasks holds its
+parameters and their optimiser state.
 
 This is one step with p sources, B examples, and activations z, of which an example has Z or Z' values:
 

@@ -152,8 +152,13 @@ def store_base(write: Callable[[Path], object]) -> StoredFile:
 
 def read_description(file: Path, title: str) -> BaseDescription:
     """Read a base file's description. Raise `ConfigError`, naming the file as `title`, if it is not a base."""
+    return parse_description(mapped_file(file), title)
+
+
+def mapped_file(file: Path) -> memoryview:
+    """Return a file's content, of which only the pages that are used get read."""
     with file.open("rb") as stream:
-        return parse_description(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), title)
+        return memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
 
 
 def parse_description(content: tensors.Buffer, title: str) -> BaseDescription:

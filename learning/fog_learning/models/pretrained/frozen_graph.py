@@ -8,7 +8,6 @@ head. Both therefore use the same stored file.
 
 from __future__ import annotations
 
-import mmap
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.wire import tensors
 from fog_common.wire.tensors import Buffer
 from fog_learning.job.pretrained import Pretrained
-from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, GraphDescription
+from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, GraphDescription, mapped_file
 from fog_learning.models.pretrained.graph_screening import screen_graph
 
 GRAPH_TENSOR: Final = "foglearn.graph.1"
@@ -62,7 +61,6 @@ def complete_graph(base: Buffer, ending: bytes) -> bytes:
 
 def read_complete_graph(file: Path, ending: bytes) -> bytes:
     """Do as `complete_graph` does with a file on disk, and check the model with `screen_graph`."""
-    with file.open("rb") as stream:
-        model = complete_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), ending)
+    model = complete_graph(mapped_file(file), ending)
     screen_graph(model)
     return model

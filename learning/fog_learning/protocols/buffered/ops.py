@@ -1,8 +1,5 @@
 """The arithmetic of buffered asynchronous aggregation (FedBuff, Nguyen et al. 2022, Algorithms 1 and 2).
 
-The two public functions are ops. Each takes named tensor `inputs` and scalar `params`, and returns named outputs and
-metrics.
-
 `difference` computes a trainer's change to a model, and `advance` applies a buffer of such changes on the server.
 Tensors that no gradient changes, such as running statistics and counters, are sent as values and averaged, because
 stale differences could make a variance negative.

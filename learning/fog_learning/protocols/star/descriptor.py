@@ -25,7 +25,7 @@ holds only those and `own` holds the rest. Without `own`, the rest starts as `in
 An evaluation also returns the metrics that go with the job's loss, such as accuracy, and `norm` is the norm of the
 update. `strategies.commands` lists the ops that aggregate the updates.
 
-With a Learner (user code), `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
+With a Learner, `own` is its `round.state`, `loss` is optional, and `train` may report further metrics
 (`rounds.train_metrics`). A server that does not evaluate has no Learner, and gets `first`, the initial weights, from a
 trainer (`rounds.first_weights`).
 

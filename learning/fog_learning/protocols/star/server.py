@@ -140,7 +140,7 @@ class Server(ServerWithChannel):
     adaptation: Adaptation | UnsetType = UNSET
     """Set if each trainer fine-tunes the final model before it evaluates it."""
     loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
-    """Whether updates may lack a loss, as with a Learner (user code) or with differential privacy."""
+    """Whether updates may lack a loss, as with a Learner or with differential privacy."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     """Set while the server needs a trainer to send the initial weights, because it does not run the user's code."""
     custom_strategy: bool | UnsetType = UNSET

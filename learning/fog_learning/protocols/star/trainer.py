@@ -109,8 +109,7 @@ class Trainer(TrainerWithChannel):
 
     Its `channel` decides how models and updates travel: plain, compressed, or masked for secure aggregation. It may
     keep a *local state* that it never sends: model layers that are not averaged, a personalised model, or the
-    `round.state` of a Learner (user code). Ops take and return that state under the name "own". None stands for an
-    empty state.
+    `round.state` of a Learner. Ops take and return that state under the name "own". None stands for an empty state.
 
     Phases:
 

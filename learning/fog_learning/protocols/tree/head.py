@@ -1,4 +1,4 @@
-"""The head (leader) of a cluster in hierarchical federated learning, which averages its members' models.
+"""The head of a cluster in hierarchical federated learning, which averages its members' models.
 
 The clusters form a tree. A member is a task: either a trainer, which holds one slot, or the head of a cluster further
 down. The head opens a round by sending each member a Call with the starting weights, which one member may relay to the

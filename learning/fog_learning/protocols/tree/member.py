@@ -1,4 +1,4 @@
-"""A member of a cluster in hierarchical federated learning: how it takes part in the rounds of its head (leader).
+"""A member of a cluster in hierarchical federated learning: how it takes part in the rounds of its head.
 
 The head opens a round with a Call that carries the starting weights, which the member may have to relay to its
 neighbours. The member answers with its *input*: its trained weights, or the mean of the cluster that it leads itself.

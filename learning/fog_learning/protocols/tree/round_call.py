@@ -1,9 +1,9 @@
 """The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom.
 
-In hierarchical federated learning, the head (leader) of a cluster sends each member a Call with the round's starting
-weights. A member is a trainer, which holds one slot, or the head of a cluster further down the tree. To save uplink
-traffic, one member may relay the weights to the others in its site. Members are named by the ids of their tasks, and
-`children` always holds the live ones.
+In hierarchical federated learning, the head of a cluster sends each member a Call with the round's starting weights. A
+member is a trainer, which holds one slot, or the head of a cluster further down the tree. To save uplink traffic, one
+member may relay the weights to the others in its site. Members are named by the ids of their tasks, and `children`
+always holds the live ones.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Secure aggregation (Bonawitz et al. 2017) inside one cluster of hierarchical federated learning.
 
-A channel is the object that decides how models travel between a cluster's head (leader) and its members. With the
-channels here, a trainer answers the head's Call, which opens a round, only with Ready, and keeps its update. The head
-then collects the sum of the trainers' masked updates, which counts as one input (one member's contribution) to the
-round. Members that head clusters of their own send their means as usual, through the plain or compressed channel that
-the secure one wraps. The methods do no I/O, and return commands for the caller to carry out.
+A channel is the object that decides how models travel between a cluster's head and its members. With the channels here,
+a trainer answers the head's Call, which opens a round, only with Ready, and keeps its update. The head then collects
+the sum of the trainers' masked updates, which counts as one input (one member's contribution) to the round. Members
+that head clusters of their own send their means as usual, through the plain or compressed channel that the secure one
+wraps. The methods do no I/O, and return commands for the caller to carry out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How the head (leader) of a cluster checks its members' updates, and sums or keeps them until the round closes.
+"""How the head of a cluster checks its members' updates, and sums or keeps them until the round closes.
 
 In hierarchical federated learning, a member is a trainer or the head of a cluster further down the tree. Its *input* to
 a round is a MemberUpdate, which brings weights, or a Ready, which says that the member keeps them until asked. Either

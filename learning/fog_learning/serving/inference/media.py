@@ -67,11 +67,6 @@ def _joined(parts: Iterable[DecodedRows], signature: Signature, max_bytes: float
     return joined
 
 
-def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None) -> NDArray[Any]:
-    """Return only the rows of `decode_media`."""
-    return decode_media(tensor, signature, tokenizer).whole_rows(signature)
-
-
 def decode_media(
     tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool
 ) -> DecodedRows:

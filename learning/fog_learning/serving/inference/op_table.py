@@ -1,4 +1,4 @@
-"""Declares the ops of serving, the computations that a node's serving logic requests by name.
+"""Declares the ops of serving.
 
 It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
 model, which stays in the job's worker process and is passed by a ref. The last seven ops serve a model that is split

@@ -1,7 +1,6 @@
 """The base class of the backends that run ONNX graphs for a worker that serves a model.
 
-A backend executes ops, the computations that the worker's tasks request by name, such as loading a model or running a
-batch. These backends have no data set, and know a model only through the files that their ops are given.
+These backends have no data set, and know a model only through the files that their ops are given.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ The base class runs the inference, and moves graphs to an execution provider (an
 
 from __future__ import annotations
 
-import mmap
 import os
 from functools import cache
 from typing import Any, Final, TypeVar
@@ -17,7 +16,7 @@ from fog_common.system.headroom import usable_bytes
 from fog_common.system.heap import copy_mapped_pages
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.data.requests.served_columns import shape_matches
-from fog_learning.models.pretrained.base_file import file_matches
+from fog_learning.models.pretrained.base_file import file_matches, mapped_file
 from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.models.pretrained.graph_screening import names_other_files
 from fog_learning.serving.inference.checks import has_varying_cost
@@ -115,9 +114,7 @@ def _model_in_place(store: FolderFileStore, file: StoredFile) -> bytes:
     path = store.path(file.digest)
     if not file_matches(path, file):
         load_file(store, file)  # it says what is wrong
-    with path.open("rb") as stream:
-        content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
-    return without_weights(_self_contained(content), path.name, 0)
+    return without_weights(_self_contained(mapped_file(path)), path.name, 0)
 
 
 def _self_contained(model: _Buffer) -> _Buffer:

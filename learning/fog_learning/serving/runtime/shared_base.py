@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import threading
 import time
 from pathlib import Path
@@ -19,7 +18,7 @@ from fog_common.system.heap import copy_mapped_pages
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import PATCHES_OUTPUT, POOLED_OUTPUT
 from fog_learning.models.onnx_runtime import runtime_session, session_options
-from fog_learning.models.pretrained.base_file import file_matches
+from fog_learning.models.pretrained.base_file import file_matches, mapped_file
 from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, WRONG_PARTS, find_graph
 from fog_learning.models.pretrained.graph_parts import (
     computed_names,
@@ -55,8 +54,7 @@ class SharedBase:
         path = path.resolve()  # the runtime follows no link out of the folder
         if not file_matches(path, file):
             raise BadFile(f"file {file.digest[:12]} is damaged or cannot be read: its bytes do not match its digest")
-        with path.open("rb") as stream:
-            graph, offset = find_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)))
+        graph, offset = find_graph(mapped_file(path))
         screen_graph(graph)  # it must name no other file of the folder
         self.names = sorted(computed_names(graph).intersection(FEATURE_NAMES))
         self._head_beginning = head_beginning(graph, self.names)

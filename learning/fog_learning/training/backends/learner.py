@@ -1,8 +1,7 @@
 """Runs a job on one node when the training code is a Learner, a class that the user wrote (ADR 52).
 
-The node's tasks, such as a server or a trainer, request ops: computations by name, which take named inputs and scalar
-params, and return outputs and metrics. For `train` and the evaluations, this backend calls the Learner in a separate
-process. All other ops run here, with numpy. There is one Learner for each slot.
+For `train` and the evaluations, this backend calls the Learner in a separate process. All other ops run here, with
+numpy. There is one Learner for each slot.
 
 A job may also have a Strategy, the user's own aggregation. Its config and its extras (arrays for the Learners) travel
 with the weights as additional tensors, the sidecar. An error text that is wrapped in `public` reveals nothing about the

@@ -1,6 +1,6 @@
 """The interface through which an op that uses torch reaches its backend.
 
-The backend holds one job's model and data on one node. `TorchBackend` implements it.
+`TorchBackend` implements it.
 """
 
 from __future__ import annotations

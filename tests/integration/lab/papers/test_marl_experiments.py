@@ -10,8 +10,8 @@ import pytest
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.marl import agents, uav
-from fog_lab.papers.marl.optimum import optimal_served_fraction
 from fog_lab.papers.marl.runs import INDIVIDUAL_REWARD, LEARNERS, UAV_SETTINGS, TeamResult, UavTeam
+from fog_lab.papers.marl.uav import optimal_served_fraction
 from fog_learning.environments.animation.flight import FlightRecord
 from fog_learning.environments.settings import UavSettings
 from fog_learning.environments.uav import UavField

@@ -12,7 +12,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.data.errors import DataError
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.media import media_rows
+from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
 from support.serving import SIGNATURE
 from support.spot_detector import encoded
@@ -52,6 +52,6 @@ def test_a_photo_that_curl_has_stripped_names_the_right_option(image_format):
     )
     content = encoded(Image.radial_gradient("L").convert("RGB"), image_format)
     with pytest.raises(DataError, match="the image is damaged; with curl, use --data-binary"):
-        media_rows(media_tensor(content.translate(None, b"\r\n\0"), signature), signature, None)
+        decode_media(media_tensor(content.translate(None, b"\r\n\0"), signature), signature, None)
     with pytest.raises(DataError, match="the image is truncated"):
-        media_rows(media_tensor(content[:-400], signature), signature, None)
+        decode_media(media_tensor(content[:-400], signature), signature, None)

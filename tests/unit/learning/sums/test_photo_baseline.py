@@ -18,7 +18,7 @@ from fog_learning.models.photo_baseline import (
 from fog_learning.sums.baseline.photos.camera import CameraFit, Photos, most_unusual
 from fog_learning.sums.baseline.photos.fleet import as_sent, empty_sums, join_baselines
 from fog_learning.sums.baseline.photos.places import PlaceModel, histogram_of, sums_of, threshold_of
-from fog_learning.training.backends.baseline.photo_parts import photo_parts, unused_test_notes
+from fog_learning.training.backends.baseline.photos import photo_parts, unused_test_notes
 
 SHAPE = (24, 6, 6)
 

@@ -12,8 +12,7 @@ and the models follow from these:
 `coupling` and `ridge` are settings of the job. A call is what the server sends one node to open a round: its model, its
 sum, and the weight of its proximal term (`reach`).
 
-The functions that take a `backend` are ops: the server requests them by name, and they map named `inputs` and scalar
-`params` to named outputs and metrics. This module does not import torch.
+This module does not import torch.
 """
 
 from __future__ import annotations

@@ -3,10 +3,8 @@
 The node learns the last layer of its model by dual ascent, and the blocks of layers before it keep their initial
 weights. `dual_ascent.py` has the mathematics.
 
-`ascend_duals` and `rate_last_layer` are ops: the node's trainer `task` requests them by name, and they map named
-`inputs` and scalar `params` to named outputs and metrics. The `backend` holds the node's model and data. The input
-`weights` is the call. It holds the node's last layer (`model`) and the `sum` that the node last sent, which adds up
-each row's features weighted by its dual variables.
+The input `weights` is the call. It holds the node's last layer (`model`) and the `sum` that the node last sent, which
+adds up each row's features weighted by its dual variables.
 """
 
 from __future__ import annotations

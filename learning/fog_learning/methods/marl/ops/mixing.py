@@ -5,8 +5,7 @@
 Q is monotonic in each agent's value. s is the global state. W1, b1 and w2 are linear in it, and V has one hidden layer.
 In shapes, B is the batch size, n the number of agents and S the size of a state.
 
-`mix` trains this network on the mixer, the participant that receives all agents' values. It is an op, and maps named
-`inputs` and scalar `params` to named outputs and metrics.
+`mix` trains this network on the mixer, the participant that receives all agents' values.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ This code runs for the world, the participant of the job that owns the environme
 node, and is known by its number, its slot. The mixer is the participant that combines the agents' values. Exploring
 episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return.
 
-The functions with `inputs` and `params` are ops: the world requests them by name, and they return named outputs and
-metrics. They pass their WorldState on as `playing`. This module does not import torch.
+The ops pass their WorldState on as `playing`. This module does not import torch.
 """
 
 from __future__ import annotations

@@ -5,9 +5,7 @@ evaluation mode. With value decomposition (VDN) and QMIX, another participant, t
 and returns dloss/dq. An agent's slot is its number in the team. In shapes, B is the batch size, q is the value of the
 chosen action, and q' are the target network's values for the next observation.
 
-The functions with `inputs` and `params` are ops: the agent requests them by name, and they return named outputs and
-metrics. The input `argument` is the content of a received message, and the output `result` is that of the answer. The
-`backend` holds the job and its model on this node.
+The input `argument` is the content of a received message, and the output `result` is that of the answer.
 """
 
 from __future__ import annotations

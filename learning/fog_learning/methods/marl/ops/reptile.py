@@ -1,8 +1,8 @@
 """The outer step of the meta-learning algorithm Reptile (Nichol et al. 2018, algorithm 1), for multi-agent Q-learning.
 
 A trial (an inner loop) learns one variant of the environment from the start weights, which then move towards its
-result. The method is of first order, so no gradient passes through a trial's updates. `move_start` is an op, and
-returns named outputs and metrics. This module does not import torch.
+result. The method is of first order, so no gradient passes through a trial's updates. This module does not import
+torch.
 """
 
 from __future__ import annotations

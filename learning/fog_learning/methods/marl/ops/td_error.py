@@ -4,7 +4,7 @@ The team's value is Q = Σ q_i, where q_i is agent i's value of its chosen actio
 the target networks' values q'_i for the next observation, the error of a transition is δ = r + γ Σ max q'_i - Σ q_i.
 That is a sum of one term for each agent, of which the first includes r. B is the batch size.
 
-`add_errors` is an op, and returns named outputs and metrics. This module does not import torch.
+This module does not import torch.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Each source is a node that sees one part (its view) of the same examples. It runs a branch, its own copy of the model's
 first layers, whose outputs are its features `z`. Segments run the shared layers after them, and segment 0 may begin
 with a junction layer, a linear layer with one group of columns for each source.
-
-The op `joint_rate` maps named `inputs` and scalar `params` to named outputs and metrics.
 """
 
 from __future__ import annotations

@@ -7,10 +7,9 @@ part of the forward and backward pass and takes one optimiser step on its parame
 full network. Only a codec in the job's setting `method.wire` loses precision.
 
 An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
-It returns named outputs and metrics, and is registered in `op_table.py`. Among those names, `rows` holds the ids and
-labels of examples, `held` means held out, and `opt` is the optimiser state. In shapes, B is the batch size, R the
-number of examples, and Z the shape of an example's activations z at a cut. A spec with a `factory` describes a user's
-custom torch module instead of a built-in model.
+Among those names, `rows` holds the ids and labels of examples, `held` means held out, and `opt` is the optimiser state.
+In shapes, B is the batch size, R the number of examples, and Z the shape of an example's activations z at a cut. A spec
+with a `factory` describes a user's custom torch module instead of a built-in model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The planner of network-aware learning (Tu et al. 2020), which decides where training rows are processed.
 
-Rows (examples) arrive at the trainers in intervals, several to a round, and may be sent to cheaper nodes or discarded.
-The job's other participants have slot -1.
+Rows arrive at the trainers in intervals, several to a round, and may be sent to cheaper nodes or discarded. The job's
+other participants have slot -1.
 
 The optimisation is done by an op.
 """

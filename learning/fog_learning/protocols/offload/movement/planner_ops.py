@@ -2,7 +2,7 @@
 
 This is the planning step of network-aware learning (Tu et al. 2020). Rows arrive at the trainers in intervals, and each
 is processed there, sent to a cheaper node or discarded. A "flow" is the fraction of its rows that a trainer sends to
-another. `plan_rows` is an op, a computation that the planner's state machine requests by name.
+another.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 In network-aware learning (Tu et al. 2020), a planner sends rows to the nodes that process them most cheaply, or
 discards them. The preview runs that planner on a dry run, which is the coordinator's answer to where the job's tasks
-(its participants, each with a role such as planner) would be placed, and how fast its nodes are. numpy is imported only
-to plan.
+would be placed, and how fast its nodes are. numpy is imported only to plan.
 """
 
 from __future__ import annotations

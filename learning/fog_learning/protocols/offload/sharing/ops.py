@@ -1,7 +1,6 @@
 """The tensor computations of row sharing, in which each node gives a sample of its training rows to the others.
 
-The public functions are ops: a state machine requests them by name, and each returns (output tensors, metrics). They
-draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is the
+The ops draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is the
 *owner* of the rows in its sample.
 
 Shared rows travel as a dict of tensors, in which `3.x` and `3.y` are the inputs and targets from slot 3 (see

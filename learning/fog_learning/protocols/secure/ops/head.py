@@ -1,7 +1,6 @@
 """The server's side of secure aggregation (Bonawitz et al. 2017), which adds up masked updates and removes the masks.
 
-The server is called the head, and the nodes that send updates are its members, each identified by a slot number. Both
-functions are ops: the head's state machine requests them by name, and each returns (outputs, metrics).
+The server is called the head, and the nodes that send updates are its members, each identified by a slot number.
 """
 
 from __future__ import annotations

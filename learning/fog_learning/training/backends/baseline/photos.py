@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import replace as replace_options
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import problem_of, public
 from fog_common.errors import FogError
+from fog_common.wire.text import printable
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.data import Dataset
 from fog_learning.data.job_options import load_options
@@ -23,14 +25,18 @@ from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import describe_examples
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR, Camera, PhotoBaselines, Tallies
+from fog_learning.models.photo_baseline import MAX_FILE_CHARS, PHOTO_BASELINES_TENSOR, Camera, PhotoBaselines, Tallies
 from fog_learning.sums.baseline.photos.camera import CameraFit, Photos, most_unusual, tally_of
 from fog_learning.sums.baseline.photos.fleet import as_sent, empty_sums, join_baselines, pooled_model
+from fog_learning.sums.baseline.photos.outputs import patches_of
 from fog_learning.sums.baseline.photos.places import PlaceModel, histogram_of, sums_of
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
-from fog_learning.training.backends.baseline.photo_parts import PhotoParts, photo_parts, unused_test_notes
 from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
+
+_GOOD_FOLDER: Final = re.compile(
+    r"[\d._ -]*(good|ok|okay|normal|pass|passed|no[_ -]?defects?|defect[_ -]?free)([_ -].*)?"
+)
 
 
 class PhotoBaselineBackend(BaselineRounds[Camera]):
@@ -140,3 +146,41 @@ class PhotoBaselineBackend(BaselineRounds[Camera]):
 
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Camera]) -> PhotoBaselines:
         return join_baselines(first, second, offers)
+
+
+class PhotoParts(NamedTuple):
+    train: Photos
+    good: Photos
+    defects: Photos
+
+
+def photo_parts(dataset: Dataset) -> PhotoParts:
+    """A folder of the test part is good if its name says so, or if the training part has one of that name."""
+    train_files, test_files = dataset.files
+    trained = set(map(_folder, train_files)) - {""}
+    folders = [*map(_folder, test_files)] or [""] * len(dataset.test_y)
+    is_good = np.array([name in trained or bool(_GOOD_FOLDER.fullmatch(name)) for name in folders], bool)
+    test = _photos(dataset.test_x, test_files)
+    return PhotoParts(
+        _photos(dataset.train_x, train_files), test[is_good], test[~is_good & np.array([*map(bool, folders)], bool)]
+    )
+
+
+def unused_test_notes(dataset: Dataset, parts: PhotoParts) -> list[str]:
+    if len(parts.good) + len(parts.defects) == len(dataset.test_y):
+        return []
+    return [public("the test photos are not used; sort them into test/good and a folder for each kind of defect")]
+
+
+def _folder(file: str) -> str:
+    return file.partition("/")[0].casefold() if "/" in file else ""
+
+
+def _photos(features: Array, files: Sequence[str]) -> Photos:
+    names = [printable(file[-MAX_FILE_CHARS:], MAX_FILE_CHARS) for file in files]
+    rows = np.arange(len(features))
+    return Photos(
+        lambda row: patches_of(np.asarray(features[np.array([row])])[0]),
+        names or [f"photo {row + 1}" for row in rows],
+        rows,
+    )

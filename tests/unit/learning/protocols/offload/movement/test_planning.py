@@ -4,7 +4,6 @@ capacities.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -12,18 +11,10 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.protocols.offload.movement import solvers
-from fog_learning.protocols.offload.movement.duals import capacity_prices
 from fog_learning.protocols.offload.movement.network import build_network, max_processable
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.problem import (
-    ErrorCost,
-    MovementPlan,
-    MovementProblem,
-    full_mesh,
-    movement_problem,
-)
+from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem, full_mesh, movement_problem
 from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
-from support.few import tiered_cases
 from support.movement import check_plan, min_cost, random_problem
 
 SOLVERS = [solvers.solve_with_ortools, solvers.solve_with_highs]
@@ -141,33 +132,3 @@ def test_without_capacities_each_point_takes_its_cheapest_option() -> None:
         assert plan.cost == pytest.approx(
             network.plan_from_flows(problem, solvers.solve_with_ortools(network)).cost, rel=1e-9
         )
-
-
-@pytest.mark.parametrize("error", tiered_cases(["linear", "sqrt"], 0, 1))
-def test_a_price_is_what_one_more_point_of_capacity_saves(error: ErrorCost) -> None:
-    paid = {"compute": 0, "transfer": 0}
-    for seed in range(25):
-        problem = random_problem(seed, error)
-        if min_cost(problem) is None:
-            continue
-        plan = cheapest_plan(problem)
-        prices = capacity_prices(problem, plan)
-        for kind in paid:
-            worth, capacity, cost = (
-                getattr(prices, kind),
-                getattr(problem, f"{kind}_capacity"),
-                getattr(problem, f"{kind}_cost"),
-            )
-            for place in np.ndindex(*worth.shape):
-                if np.isinf(cost[place]):
-                    assert worth[place] == 0
-                    continue
-                more = capacity.copy()
-                more[place] += 1
-                saved = plan.cost - cheapest_plan(replace(problem, **{f"{kind}_capacity": more})).cost
-                if kind == "compute":
-                    assert worth[place] == pytest.approx(saved, abs=1e-7)
-                else:
-                    assert worth[place] <= saved + 1e-7
-                paid[kind] += worth[place] > 1e-6
-    assert min(paid.values()) > 20
