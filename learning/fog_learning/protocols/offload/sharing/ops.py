@@ -1,7 +1,7 @@
 """The tensor computations of row sharing, in which each node gives a sample of its training rows to the others.
 
-The ops draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is the
-*owner* of the rows in its sample.
+The ops draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is
+the *owner* of the rows in its sample.
 
 Shared rows travel as a dict of tensors, in which `3.x` and `3.y` are the inputs and targets from slot 3 (see
 `fog_learning.training.packed_rows`). `labels` is a dict with the int64 tensor `counts`, which says how many rows of
