@@ -10,11 +10,16 @@ import numpy as np
 import pytest
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data import LoadOptions
+from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.job_options import load_options
 from fog_learning.data.series.column_matching import split_tags
 from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
+from fog_learning.data.series.layout import read_any_layout
 from fog_learning.data.series.timeline import format_time
+from fog_learning.data.stats.series_pattern import by_quantity
+from fog_learning.data.stats.source import read_dataset_columns
+from fog_learning.data.tables.reader import open_table
+from fog_learning.job.table_format import TableFormat
 from fog_learning.validation.job_reader import job_from
 from foglearn.training import choose_local_job
 
@@ -255,14 +260,22 @@ def test_tags_name_machines_only_if_these_share_quantities(tags, expected):
     assert split_tags(tags).get(tags[0]) == expected
 
 
-def test_the_tags_of_two_pumps_give_two_machines(tmp_path):
-    lines = [
-        f"{START + timedelta(minutes=at)},pump-{pump}.{tag},{value(at, tag) * pump}"
-        for at in range(MINUTES)
-        for pump in (1, 2)
-        for tag in LEVELS
-    ]
-    for columns in trained_and_replayed(write(tmp_path, "DateTime,TagName,TagVal", lines)):
+@pytest.mark.parametrize("is_wide", [False, True])
+def test_the_tags_of_two_pumps_give_two_machines(tmp_path, is_wide):
+    tags = {f"pump-{pump}.{tag}": (tag, pump) for pump in (1, 2) for tag in LEVELS}
+    rows = {
+        START + timedelta(minutes=at): [value(at, tag) * pump for tag, pump in tags.values()] for at in range(MINUTES)
+    }
+    if is_wide:
+        file = write(
+            tmp_path, f"time,{','.join(tags)}", [",".join(map(str, [time, *row])) for time, row in rows.items()]
+        )
+    else:
+        lines = [
+            f"{time},{tag},{reading}" for time, row in rows.items() for tag, reading in zip(tags, row, strict=True)
+        ]
+        file = write(tmp_path, "DateTime,TagName,TagVal", lines)
+    for columns in trained_and_replayed(file):
         assert (columns.group.words, {*columns.features}) == (("pump-1", "pump-2"), {*LEVELS})
         assert columns.features["FT1"].values[[0, MINUTES]].tolist() == [value(0, "FT1"), 2 * value(0, "FT1")]
 
@@ -294,3 +307,21 @@ def test_nothing_is_held_through_the_hour_that_spring_skips(tmp_path):
     for columns in trained_and_replayed(write(tmp_path, "time,tag,value", lines)):
         assert columns.features["FT1"].values.tolist() == [value(at, "FT1") for at in range(MINUTES)]
         assert [format_time(columns.time, row) for row in range(MINUTES)] == [time.isoformat() for time in clock]
+
+
+def test_the_statistics_of_a_long_export_are_those_of_each_tag(tmp_path):
+    header, line = LONG["Polish"]
+    columns = by_quantity(
+        read_dataset_columns("log", write(tmp_path, header, long_lines(line)), "", TableFormat())
+    ).columns
+    expected = [np.nan if at in OUTAGE else value(at, "FT1") for at in range(MINUTES)]
+    assert "odczyt" not in columns and np.array_equal(columns["FT1"].values, expected, equal_nan=True)
+
+
+def test_only_the_values_of_a_long_table_may_hold_words_among_numbers(tmp_path):
+    positions = {"a": 0, "b": 1, "c": 2}
+    file = write(tmp_path, "a,b,c", long_lines(lambda t, n, v, ok: f"{t},{n},{v if ok else 'Bad Input'}"))
+    assert "Bad Input" in read_any_layout(open_table([file]), positions).columns[2].words
+    file = write(tmp_path, "a,b,c", long_lines(lambda t, n, v, ok: f"{t},{v},{v if ok else 'Bad Input'}"))
+    with pytest.raises(DataError, match="is not a number"):
+        read_any_layout(open_table([file]), positions)

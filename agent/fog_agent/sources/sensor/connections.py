@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from fog_agent.sources.sensor.filters import matches
+from fog_agent.sources.sensor.topics import matches
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, OnEvent, Received, SubscriptionDenied
 from fog_common.bus.connection import ConnectionOptions

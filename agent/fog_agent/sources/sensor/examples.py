@@ -11,12 +11,11 @@ import numpy as np
 
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth
-from fog_agent.sources.sensor.hexadecimal import HexText
 from fog_agent.sources.sensor.messages import MACHINE_NAME, Faults, MessageReader, RawReading
-from fog_agent.sources.sensor.roster import MIN_MACHINE_MESSAGES, Roster
+from fog_agent.sources.sensor.roster import MIN_MACHINE_MESSAGES, NO_QUANTITY, TOO_MANY, Roster
 from fog_agent.sources.sensor.series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
 from fog_agent.sources.sensor.snapshot import MachineSnapshot, SensorSnapshot
-from fog_agent.sources.sensor.values import BAD_QUALITY, MISSING_WORDS, Fields, Value, to_number, to_time
+from fog_agent.sources.sensor.values import BAD_QUALITY, MISSING_WORDS, Fields, HexText, Value, to_number, to_time
 from fog_agent.sources.sensor.watch import MachineWatch, few_names, lacks
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT, UNLEARNED, LearnedMachine, MachinePlace
 from fog_common.wire.data.windows import Windowing
@@ -410,13 +409,13 @@ class ExampleMaker:
         if not roster.is_machine(name):
             return False
         if not cells and name not in self._newcomers:
-            roster.note_no_quantity(name)
+            roster.leave_out(name, NO_QUANTITY)
             return False
         if len(watches) >= MAX_SERIES:
             idlest = min(watches, key=lambda name: watches[name].readings.last_at)
             if reading.arrived_at - watches[idlest].readings.last_at < IDLE_SERIES_S:
                 self._faults.add("too_many_series", f"{reading.topic} brings more than {MAX_SERIES} machines")
-                roster.turn_away(name)
+                roster.leave_out(name, TOO_MANY)
                 return False
             del watches[idlest]
             roster.forget([idlest])

@@ -7,13 +7,20 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources.sensor.hexadecimal import HEX_OR_DECIMAL_CHARS, HexField, hex_value
 from fog_agent.sources.sensor.machines import MachineFinder, id_text
-from fog_agent.sources.sensor.names import TopicName, TopicNamer, availability
 from fog_agent.sources.sensor.objects import QualityReader, id_kind
 from fog_agent.sources.sensor.payloads import MAX_FIELDS, MAX_NAME_CHARS, ParsedReading, PayloadError, PayloadParser
 from fog_agent.sources.sensor.times import NodeClock
-from fog_agent.sources.sensor.values import BAD_QUALITY, Fields, Value, to_time
+from fog_agent.sources.sensor.topics import TopicName, TopicNamer, availability
+from fog_agent.sources.sensor.values import (
+    BAD_QUALITY,
+    HEX_OR_DECIMAL_CHARS,
+    Fields,
+    HexField,
+    Value,
+    hex_value,
+    to_time,
+)
 from fog_common.wire.data.recordings import HEX_SUFFIX
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_MACHINE_CHARS, MAX_PROBLEM_CHARS

@@ -18,6 +18,12 @@ MAX_NEWCOMERS: Final = 1024
 MAX_COUNTED_TOPICS: Final = 64
 MIN_LEFT_OUT_S: Final = 60.0
 """A machine that is left out is reported for at least this long after its last message."""
+TOO_MANY: Final = (
+    f"a source has at most {MAX_MACHINES}; forget those that are gone, or divide them among several sources"
+)
+NO_QUANTITY: Final = (
+    "none of the model's quantities comes; map other names with `names` in agent.yaml, or narrow its `topic`"
+)
 
 
 @dataclass(slots=True)
@@ -65,19 +71,8 @@ class Roster:
         del self._newcomers[name]
         self.expected.add(name)
 
-    def turn_away(self, name: str) -> None:
-        self._newcomers[
-            name
-        ].reason = (
-            f"a source has at most {MAX_MACHINES}; forget those that are gone, or divide them among several sources"
-        )
-
-    def note_no_quantity(self, name: str) -> None:
-        self._newcomers[
-            name
-        ].reason = (
-            "none of the model's quantities comes; map other names with `names` in agent.yaml, or narrow its `topic`"
-        )
+    def leave_out(self, name: str, reason: str) -> None:
+        self._newcomers[name].reason = reason
 
     def forget(self, names: Collection[str]) -> None:
         self.expected.difference_update(names)

@@ -20,12 +20,12 @@ from msgspec.structs import asdict
 from fog_agent.shared.source_config import SensorTopics, SiteBroker
 from fog_agent.sources.base import Example, MachineHealth, Reading, SensorHealth
 from fog_agent.sources.sensor.connections import SiteSubscription
-from fog_agent.sources.sensor.filters import SensorFilters
 from fog_agent.sources.sensor.inbox import MAX_TURN_S, Inbox, Outage
 from fog_agent.sources.sensor.messages import Message
 from fog_agent.sources.sensor.payloads import MAX_PAYLOAD_BYTES
 from fog_agent.sources.sensor.standby import StandbyMessages
 from fog_agent.sources.sensor.state import SensorState
+from fog_agent.sources.sensor.topics import SensorFilters
 from fog_agent.sources.source_file import SourceFile
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
 from fog_common.wire.data.baselines import MachinePlace

@@ -12,7 +12,7 @@ from typing import Final
 
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.sensor.messages import MAX_TOPICS, Message
-from fog_agent.sources.sensor.names import TopicNamer
+from fog_agent.sources.sensor.topics import TopicNamer
 from fog_common.wire.serving.deployment import Signature
 
 MAX_KEPT_BYTES: Final = 8 << 20

@@ -117,20 +117,23 @@ def are_numbered(names: Iterable[str]) -> bool:
     return len({re.sub(r"\d+|\b\w$", "", split_words(name)) for name in names}) == 1
 
 
-def split_tags(tags: Collection[str], at_underscores: bool = True) -> dict[str, tuple[str, str]]:
-    """Return the machine and the quantity of tags such as `pump-1.Current`, or {} unless machines share quantities."""
-    for separator in (r"[./\\:]+", r"[./\\:_ ]+"):
+def split_tags(tags: Collection[str], is_wide: bool = False) -> dict[str, tuple[str, str]]:
+    """Return the machine and the quantity of tags such as `pump-1.Current`, or {} unless machines share quantities.
+
+    Columns such as `in.heat` and `out.heat` often are of one machine, so a wide table needs numbered ones throughout.
+    """
+    for separator in (r"[./\\:]+", r"[./\\:_ ]+")[: 1 if is_wide else 2]:
         for depth in range(8, 0, -1):
             pairs = {tag: _split_at(tag, separator, depth) for tag in tags}
             counts = Counter(quantity for machine, quantity in pairs.values() if machine)
             shared = [pair for pair in pairs.values() if pair[0] and counts[pair[1]] > 1]
             machines, quantities = {pair[0] for pair in shared}, {pair[1] for pair in shared}
             if (
-                2 * len(shared) > len(tags)
+                (len(shared) == len(tags) if is_wide else 2 * len(shared) > len(tags))
                 and len(quantities) > 1
                 and not any(map(_FACET.fullmatch, quantities))
                 and not any(_names_measurement(re.split(separator, name)[-1]) for name in machines)
-                and ("_" not in separator or (at_underscores and are_numbered(machines)))
+                and (are_numbered(machines) or not (is_wide or "_" in separator))
             ):
                 return pairs
     return {}

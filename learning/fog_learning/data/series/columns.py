@@ -207,7 +207,9 @@ class _SeriesReader:
     # -- wide tables ---------------------------------------------------------------------------
 
     def _read_wide(self, names: list[str]) -> SeriesColumns:
-        features = self._choose_features(names, self.positions)
+        tags = self._split_tags(names, is_wide=True) if self.options.features else {}
+        features = self._choose_features(names, self.positions | dict.fromkeys(name for _, name in tags.values()))
+        features = tuple(tags) or features
         marks = quality_columns(names, features)
         marks = {name: marked for name, marked in marks.items() if self._may_be_quality(name)}
         kinds = dict.fromkeys(marks, "word") | {self.windowing.label: self._label_kind} | dict.fromkeys(features)
@@ -229,6 +231,15 @@ class _SeriesReader:
         if self.purpose == "training" and self.windowing.resampled:
             changes_only = any(is_written_on_change(values[name], series) for name in features)
             self.windowing = replace_in_struct(self.windowing, changes_only=changes_only)
+        if time is not None and (tags := tags or self._split_tags(features, is_wide=True)):
+            stack = long_table.MachineStack(tags, table)
+            features, values = stack.quantities, stack.columns(values)
+            bad = {
+                name: each.values > 0
+                for name, each in stack.columns({n: Column("boolean", m) for n, m in bad.items()}).items()
+            }
+            time, group, is_marked = stack.repeated(time), stack.group, np.resize(is_marked, len(stack.group.values))
+            table = stack.table(values)
         all_rows = np.arange(table.rows)
         readings = {name: Readings(all_rows, column) for name, column in values.items()}
         if self.windowing.resampled and time is not None:
@@ -324,16 +335,21 @@ class _SeriesReader:
         self._note_qualities(qualities)
         return values, qualities
 
-    def _split_tags(self, tags: Collection[str]) -> dict[str, tuple[str, str]]:
+    def _split_tags(self, tags: Collection[str], is_wide: bool = False) -> dict[str, tuple[str, str]]:
         """Return the machine and the quantity of each tag that is used, for a model that learns each machine."""
         features = self.options.features
-        may_split = self.keeps_missing and not self.windowing.group and not any(name in tags for name in features)
+        may_split = (
+            self.keeps_missing
+            and self.windowing.time
+            and not self.windowing.group
+            and not any(name in tags for name in features)
+        )
         if not (may_split if self.purpose == "training" else self.windowing.machines_in_tags):
             return {}
         if features:
             pairs = {tag: pair for tag in tags if (pair := split_tag(tag, features))[1] in features}
         else:
-            pairs = split_tags([tag for tag in tags if tag not in self.options.ignore])
+            pairs = split_tags([tag for tag in tags if tag not in self.options.ignore], is_wide)
         if not any(machine for machine, _ in pairs.values()):
             return {}
         self.windowing = replace_in_struct(self.windowing, machines_in_tags=True)

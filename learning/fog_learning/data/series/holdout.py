@@ -1,9 +1,4 @@
-"""Hold out the latest windows of a time series, so that no row is used for both training and testing.
-
-A window is one example, made of consecutive table rows, and neighbouring windows may share rows. A group is one series,
-such as one sensor's. The second argument of a `DataError` is the message that a node with private data reports instead
-of the first.
-"""
+"""Hold out the latest windows of a time series, so that no row is used for both training and testing."""
 
 from __future__ import annotations
 

@@ -183,6 +183,30 @@ def by_machine(
     return {name: np.sort(np.concatenate(each)) for name, each in found.items()}, Column("word", codes, (*machines,))
 
 
+class MachineStack:
+    """Puts the machines of a wide table one beneath the other, given the machine and the quantity of each column."""
+
+    def __init__(self, tags: Mapping[str, tuple[str, str]], table: Table) -> None:
+        self._tags, self._table = {pair: tag for tag, pair in tags.items()}, table
+        machines, self.quantities = (tuple(dict.fromkeys(names)) for names in zip(*tags.values(), strict=True))
+        self.group = Column("word", np.arange(len(machines)).repeat(table.rows), machines)
+
+    def repeated(self, column: Column) -> Column:
+        return replace(column, values=np.resize(column.values, len(self.group.values)))
+
+    def columns(self, by_name: Mapping[str, Column]) -> dict[str, Column]:
+        stacked = {name: self.repeated(column) for name, column in by_name.items() if name not in self._tags.values()}
+        absent = Column("number", np.full(self._table.rows, np.nan))
+        for quantity in self.quantities:
+            parts = (by_name.get(self._tags.get((machine, quantity), ""), absent) for machine in self.group.words)
+            stacked[quantity] = Column("number", np.concatenate([part.values for part in parts]))
+        return stacked
+
+    def table(self, columns: Mapping[str, Column]) -> Table:
+        rows, locate_row = self._table.rows, self._table.locate_row
+        return Table(len(self.group.values), dict(enumerate(columns.values())), lambda row: locate_row(row % rows))
+
+
 def _differs_within(words: Column, keys: Array) -> bool:
     """Whether two rows with the same key have different words. A missing word differs from none."""
     return varies_within(words.values[~words.missing], keys[~words.missing])

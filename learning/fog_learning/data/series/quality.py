@@ -22,6 +22,7 @@ _QUALITY: Final = re.compile(
 )
 _STATUS: Final = re.compile(r"stat(us|ut)( ?code)?|flag")
 _SUFFIXED: Final = re.compile(r"(.+)[\W_]+(\w+)")
+_RUNNING: Final = re.compile(r"(?i)on|ein|run(ning)?|active?|enabled?")
 _NOT_THE_QUANTITY: Final = re.compile(rf"{_QUALITY.pattern}|{_STATUS.pattern}|value|\bval\b|wert")
 
 
@@ -73,7 +74,7 @@ def quality_columns(names: Sequence[str], quantities: Collection[str]) -> dict[s
     Such a column is named like a quality, or its name extends that of a quantity in the same way as another's does.
     """
     parts = {name: match.groups() for name in names if (match := _SUFFIXED.fullmatch(name)) and match[1] in quantities}
-    suffixes = Counter(suffix for _, suffix in parts.values() if not names_state(suffix.lower()))
+    suffixes = Counter(suffix for _, suffix in parts.values() if not _RUNNING.fullmatch(suffix))
     found = {name: [quantity] for name, (quantity, suffix) in parts.items() if suffixes[suffix] > 1}
     marks = [name for name in names if names_quality(name) or _STATUS.search(split_words(name))]
     stems = {name: _stem(name) for name in quantities if name not in marks and name not in found} if marks else {}

@@ -1,7 +1,6 @@
 """Turn readings that come at uneven times into rows at a fixed period. Does no I/O.
 
-A reading is the value of one quantity, such as a temperature, at one time. `Resampler` takes live readings one
-by one, and `resample_series` all those of a file at once. Both give the same rows, by these rules:
+`Resampler` takes live readings one by one, and `resample_series` all those of a file at once. Both give the same rows:
 
 - Rows lie at the multiples of the period. A row has the mean of each quantity's readings since the row before.
 - A quantity without a new reading keeps its last one, since many sensors report only changes.

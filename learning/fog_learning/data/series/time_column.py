@@ -143,15 +143,16 @@ def read_numbers_as_times(numbers: Array) -> tuple[Column | None, str | None]:
         column = Column("time", seconds, conventions=TableConventions(time_format=time_format), is_local=True)
         return column, f"the digits are read as times ({time_format})"
     present = numbers[~np.isnan(numbers)]
-    if present.min() >= MIN_EPOCH_S:
+    if len(present) and present.min() >= MIN_EPOCH_S:
         units = units_per_second(float(np.median(present)))
         note = f"the times are read as {_UNIT_PREFIXES[units]}seconds since 1970"
         return Column("time", numbers / units), note if units > 1 else None
+    if not (len(present) and _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]):
+        return None, None
     # Seconds of that size would have round fractions, and a step that makes no sense in days.
     step_s = measure_period(np.diff(np.unique(present))) * DAY_S
     has_odd_fractions = (abs(present * 1000 - np.round(present * 1000)) > 1e-4).any()
-    is_in_range = _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]
-    if is_in_range and has_odd_fractions and step_s < 1.1 * HOUR_S:
+    if has_odd_fractions and step_s < 1.1 * HOUR_S:
         seconds = np.round((numbers - _SPREADSHEET_1970) * DAY_S, 0 if step_s > 2 else 3)
         return Column("time", seconds, is_local=True), "the times are read as the days of a spreadsheet"
     return None, None

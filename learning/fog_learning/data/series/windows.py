@@ -1,14 +1,7 @@
-"""Cut the rows of a time series into sliding windows, both for training and for prediction.
+"""Cut the rows of a time series into sliding windows of shape (columns, length), for training and for prediction.
 
-Each window is one example of shape (columns, length). `Windowing` holds the job's `data.windows` settings: the `length`
-of a window and the `step` between windows, the `time` column, the `group` column that separates several series, and
-`forecast`, the number of future values of the label to predict. A window never spans a gap in time. It lies within one
-run of rows without a gap, which messages call a stretch. `Series.rows` lists the table's rows by group and time, and
-the starts and ends of runs and windows are positions in that list.
-
-A column of kind `word` is categorical: its `values` are indices into its `words`, with -1 if missing. A "part" is the
-training or the test part. The second argument of an error is the message that a node with private data reports instead
-of the first.
+A window lies within one run of rows without a gap, which messages call a stretch. The starts and ends of runs and
+windows are positions in `Series.rows`.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fog_agent.sources.sensor.bursts import summarise_burst
-from fog_agent.sources.sensor.filters import SensorFilters
+from fog_agent.sources.sensor.topics import SensorFilters
 from fog_common.wire.data.windows import Windowing
 from support.sensors import START, FakeSensor, signature_of
 from support.source import ROOT

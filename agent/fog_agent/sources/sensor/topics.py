@@ -1,4 +1,4 @@
-"""Names the quantities of a sensor after their topics. Does no I/O."""
+"""Matches a sensor's topics with its filters, and names its quantities after them. Does no I/O."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from fog_agent.sources.sensor.filters import matches
 from fog_common.wire.serving.sources import MACHINE_LEVEL
 
 _COMMAND_LEVELS: Final = frozenset(["set", "get", "cmd", "cmnd", "command"])
 _CHATTER_ENDINGS: Final = frozenset(["debug", "logging", "config", "info1", "info2", "info3"])
 _AVAILABILITY_ENDINGS: Final = frozenset(["status", "lwt", "availability"])
 _OWN_ENVELOPE: Final = re.compile(rb'"node":"[\w-]+","model":"([\w-]+)","source":"([\w-]+)"')
+MAX_COPY_DELAY_S: Final = 0.1
 
 
 class TopicName(NamedTuple):
@@ -101,3 +101,41 @@ def availability(topic: str, payload: bytes) -> tuple[str, bool] | None:
         return None
     match = re.fullmatch(rb'\s*(?:\{\s*"state"\s*:\s*")?(online|offline)(?:"\s*\})?\s*', payload, re.IGNORECASE)
     return (device, match[1].lower() == b"online") if match else None
+
+
+def matches(pattern: list[str], levels: list[str]) -> bool:
+    if pattern[-1] == "#":
+        pattern, levels = pattern[:-1], levels[: len(pattern) - 1]
+    return len(pattern) == len(levels) and all(
+        wanted in ("+", level) for wanted, level in zip(pattern, levels, strict=True)
+    )
+
+
+def _covers(wide: list[str], narrow: list[str]) -> bool:
+    if narrow[0].startswith("$") and wide[0] != narrow[0]:  # no wildcard stands for the broker's own topics
+        return False
+    return matches(wide, narrow) and (narrow[-1] != "#" or (wide[-1] == "#" and len(wide) <= len(narrow)))
+
+
+class SensorFilters:
+    """Gives each message once, although a broker may send it for each filter that it matches."""
+
+    def __init__(self, filters: Sequence[str]) -> None:
+        patterns = [text.split("/") for text in dict.fromkeys(text.replace(MACHINE_LEVEL, "+") for text in filters)]
+        self._patterns = [
+            one for one in patterns if not any(other != one and _covers(other, one) for other in patterns)
+        ]
+        self.subscriptions = ["/".join(pattern) for pattern in self._patterns]
+        """The filters that no other one covers. They may still overlap in part."""
+        self._latest = ("", b"")
+        self._latest_at = 0.0
+        self._copies = 0
+
+    def is_copy(self, topic: str, payload: bytes, now: float) -> bool:
+        """Take the next message, and return whether it only repeats the one before for another filter."""
+        if (topic, payload) == self._latest and now - self._latest_at <= MAX_COPY_DELAY_S:
+            self._copies += 1
+            if self._copies < sum(matches(pattern, topic.split("/")) for pattern in self._patterns):
+                return True
+        self._latest, self._latest_at, self._copies = (topic, payload), now, 0
+        return False
