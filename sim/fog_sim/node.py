@@ -1,8 +1,7 @@
 """A node of the simulator, which runs the real logic of the agent and of its workers in virtual time.
 
-The agent's logic is `AgentCore`, which does no I/O but returns effects, requests such as "publish this" or "start a worker".
-Processes, the disk and the duration of ops are modelled, but the ops really compute their values. `world.kernel` is the
-simulator's clock and event queue.
+The agent's logic is `AgentCore`, which does no I/O but returns effects. Processes, the disk and the duration of ops are
+modelled, but the ops really compute their values. `world.kernel` is the simulator's clock and event queue.
 """
 
 from __future__ import annotations

@@ -105,20 +105,6 @@ class FlowNetwork:
         discarded[self.discards] = flows[self.first_discard_arc : self.first_process_arc]
         return build_plan(problem, moved, discarded)
 
-    def flows_from_plan(self, problem: MovementProblem, plan: MovementPlan) -> Integers:
-        """Convert a plan into the flows of all arcs."""
-        arc_nodes = self.tails[self.first_process_arc :] - problem.arrivals.size
-        load = (plan.processed - problem.carried_over()).ravel()[arc_nodes]
-        process = np.clip(load - self.segment_starts, 0, self.capacities[self.first_process_arc :])
-        return np.concatenate(
-            [
-                plan.kept.ravel()[self.tails[: self.first_move_arc]],
-                plan.moved[self.moves],
-                plan.discarded[self.discards],
-                process,
-            ]
-        )
-
 
 def max_processable(problem: MovementProblem) -> Integers:
     """Return each node's largest possible load [T+1, n], without the points carried over.

@@ -11,7 +11,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.protocols.offload.movement import solvers
-from fog_learning.protocols.offload.movement.network import build_network, max_processable
+from fog_learning.protocols.offload.movement.network import FlowNetwork, build_network, max_processable
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem, full_mesh, movement_problem
 from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
@@ -26,12 +26,27 @@ def all_points(problem: MovementProblem) -> np.ndarray:
     return np.minimum(np.arange(limits.max() + 1), limits[..., None])
 
 
+def flows_from_plan(network: FlowNetwork, problem: MovementProblem, plan: MovementPlan) -> np.ndarray:
+    """Convert a plan into the flows of all arcs."""
+    arc_nodes = network.tails[network.first_process_arc :] - problem.arrivals.size
+    load = (plan.processed - problem.carried_over()).ravel()[arc_nodes]
+    process = np.clip(load - network.segment_starts, 0, network.capacities[network.first_process_arc :])
+    return np.concatenate(
+        [
+            plan.kept.ravel()[network.tails[: network.first_move_arc]],
+            plan.moved[network.moves],
+            plan.discarded[network.discards],
+            process,
+        ]
+    )
+
+
 def steps(problem: MovementProblem, plan: MovementPlan) -> int:
     """Cost of the plan in the solver's integer units, less what no plan can change."""
     network = build_network(problem, all_points(problem))
     return sum(
         int(flow) * int(cost)
-        for flow, cost in zip(network.flows_from_plan(problem, plan), network.costs / network.cost_unit, strict=True)
+        for flow, cost in zip(flows_from_plan(network, problem, plan), network.costs / network.cost_unit, strict=True)
     )
 
 
