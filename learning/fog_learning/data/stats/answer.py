@@ -74,6 +74,7 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
     from fog_learning.data.stats.measure import measure_dataset, survey_dataset
     from fog_learning.data.stats.outline import outline_examples
+    from fog_learning.data.stats.series_pattern import by_quantity
     from fog_learning.data.stats.source import read_dataset_columns
 
     request = order.query.request
@@ -90,6 +91,7 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
             )
         else:
             source = read_dataset_columns(request.data, path, request.label, format)
+            source = source if order.withhold_classes else by_quantity(source)
             summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:

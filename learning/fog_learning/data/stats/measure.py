@@ -80,7 +80,7 @@ def measure_dataset(
     for name, column in source.columns.items():
         is_label = name == source.label
         values = _present_values(column)
-        missing = source.rows - len(values)
+        missing = len(column.values) - len(values)
         if 0 < len(values) < MIN_REPORTED_COUNT:  # the number of missing values would reveal this small count
             missing = source.rows
         may_be_classes = (is_label or withhold_classes) and _may_be_classes(column, values)

@@ -15,7 +15,6 @@ from typing import Final
 
 import numpy as np
 
-from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
@@ -23,10 +22,10 @@ from fog_learning.data.box_targets import label_classes, photos_by_class
 from fog_learning.data.contents import load_if_boxes, load_without_job, with_default_image_size
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset
+from fog_learning.data.series.layout import read_any_layout
 from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
-from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, open_table
 from fog_learning.data.train_test import list_visible
 from fog_learning.job.images import ImageSection
@@ -108,15 +107,7 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat, 
     all_rows = 0
     if may_sample and not label_name and table_source.is_large():
         table_source, all_rows = table_source.sample()
-    # This maps the position of each column to read to its kind, where None has the kind inferred.
-    kinds: dict[int, ColumnKind | None] = dict.fromkeys(positions[name] for name in kept_names)
-    try:
-        table = table_source.read(kinds)
-    except DataError:
-        # The readings of a long table may be numbers for some quantities, and words for others.
-        if not (quantity_columns(kept_names) and (value_name := value_column(kept_names))):
-            raise
-        table = table_source.read(kinds | {positions[value_name]: "word"})
+    table = read_any_layout(table_source, {name: positions[name] for name in kept_names})
     columns = {name: table.columns[positions[name]] for name in kept_names}
     if is_recorded_table(kept_names):  # the id of a machine is a part of its messages, so it stays on the node
         series = columns[SERIES_COLUMN]
