@@ -1,9 +1,7 @@
 """Collects statistics of a data set from the nodes that have it, for `Fleet.data_stats` and `fogctl data stats`.
 
-In the first round, each node returns a summary of its columns. The client derives common limits (edges) of histogram
-bins from these summaries, and in the second round each node counts its values into those bins. The coordinator relays
-the requests and answers. If the user and the node have certificates, the answers and the limits are sealed, that is,
-encrypted end to end.
+In the first round, each node summarises its columns. The client derives common limits of histogram bins from these,
+and in the second round each node counts its values into those bins.
 """
 
 from __future__ import annotations
@@ -60,14 +58,7 @@ def data_stats(
     if not wait_s > 0:  # also refuses NaN
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
-    request = StatsRequest(
-        ticket="",
-        data=name,
-        label=" ".join(label.split()),
-        min_rows=min_rows,
-        format=format_keys,
-        certificate=client.signer.keys.certificate if client.signer is not None else b"",
-    )
+    request = StatsRequest("", name, " ".join(label.split()), min_rows, format_keys)
     holders = _nodes_to_ask(client, name, nodes)
     collector = StatsCollector(client, request, wait_s)
     log(f"reading {printable(name, 64)} on {format_list(holders)}")
@@ -89,14 +80,7 @@ def summarise_tables(
     client: Client, name: str, nodes: Sequence[str], label: str, format: TableFormat
 ) -> dict[str, DatasetSummary]:
     """Ask nodes for the columns and patterns of a table. Return the summaries of those that answer."""
-    request = StatsRequest(
-        ticket="",
-        data=name,
-        label=label,
-        format=msgspec.to_builtins(format),
-        certificate=client.signer.keys.certificate if client.signer is not None else b"",
-        with_patterns=True,
-    )
+    request = StatsRequest("", name, label, format=msgspec.to_builtins(format), with_patterns=True)
     collector = StatsCollector(client, request, READ_TIMEOUT_S)
     collector.run_round(dict.fromkeys(nodes))
     return collector.summaries
@@ -118,7 +102,7 @@ class StatsCollector:
 
     def __init__(self, client: Client, request: StatsRequest, wait_s: float) -> None:
         self._client = client
-        self._base_request = request
+        self._base_request = replace(request, certificate=client.signer.keys.certificate if client.signer else b"")
         self._wait_s = wait_s
         self._sealing_nodes: dict[str, CertificateHolder] = {}
         """The nodes that encrypted their answers. The bin limits for these nodes are encrypted too."""
@@ -153,10 +137,7 @@ class StatsCollector:
         return replace(request, limits=sealed_limits)
 
     def _record_answer(self, node: str, request: StatsRequest, relayed: RelayedStats) -> None:
-        """Store the node's summary, which its answer has in `figures`, or else the reason why there is none.
-
-        `relayed.absent` is the coordinator's explanation of why the node will not answer.
-        """
+        """Store the node's summary, or else the reason why there is none."""
         answer = relayed.answer
         prefix = "no histograms: " if node in self.summaries else ""
         if answer is None:
@@ -180,7 +161,6 @@ class StatsCollector:
             return summary
         if signer is None:
             raise WireError("it is sealed, and fogctl has no `identity:`")
-        # The last argument is the name and the kind of the party that must have signed it.
         content = open_envelope(signer.keys, summary, request.associated_data("figures"), (node, "node"))
         self._sealing_nodes[node] = signer.keys.verify_certificate(summary.certificate)
         return content

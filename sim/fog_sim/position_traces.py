@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
@@ -14,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.system.text_encoding import decode_text
 
 COLUMNS: Final = ("time_s", "node", "x_m", "y_m")
 MAX_TRACE_BYTES: Final = 64_000_000
@@ -91,9 +91,7 @@ def _read_text(path: Path) -> str:
             f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; "
             "keep fewer positions, since the ways between them are filled in"
         )
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    # Invalid bytes can be replaced, because the columns that are read are ASCII.
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    return decode_text(content)
 
 
 def _parse_number(column: str, cell: str, separator: str) -> float:

@@ -5,7 +5,6 @@ The options --trained-on, --scale and --model supply what results of format vers
 
 from __future__ import annotations
 
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_args
 
@@ -13,6 +12,7 @@ import typer
 
 from fog_common.config import parse_assignment
 from fog_common.errors import ConfigError
+from fog_common.system.text_encoding import decode_text
 from fog_common.wire.api.models import LATEST
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.serving.deployment import Precision
@@ -196,12 +196,9 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
 def _read_class_names(file: Path) -> list[str]:
     """Read one name from each line. An empty line between two names stands for a number that is not used."""
     try:
-        content = file.read_bytes()
-        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+        text = decode_text(file.read_bytes())
     except OSError as error:
         raise ConfigError(f"--classes: {file} cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"--classes: {file} is not in UTF-8; save it in that encoding") from None
     return [line.strip() for line in text.rstrip().splitlines()]
 
 

@@ -33,6 +33,7 @@ BLUR_PER_FEATURE: Final = 0.7
 JITTER: Final = 0.4
 """The variance of the noise on each of few examples, as a share of that within the groups."""
 MAX_SAMPLE: Final = 256
+GROUPS_AT_ONCE: Final = 128
 
 
 class PulledIn(NamedTuple):
@@ -66,7 +67,8 @@ def guarded_sums(read: Reader, groups: Array, targets: int = 0, is_published: bo
     totals, scatter = np.zeros_like(means), np.zeros((width, width))
     for rows in batches_of(count, width):
         part = residuals(rows)
-        totals += (np.arange(len(counts))[:, None] == groups[rows]) * np.sqrt(weights[rows]) @ part
+        for block in np.split(np.arange(len(counts)), range(GROUPS_AT_ONCE, len(counts), GROUPS_AT_ONCE)):
+            totals[block] += (block[:, None] == groups[rows]) * np.sqrt(weights[rows]) @ part
         scatter += part.T @ part
     offsets = totals / counts.clip(1)[:, None]
     means = means + offsets

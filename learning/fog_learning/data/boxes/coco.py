@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_common.system.headroom import memory_shortage
+from fog_common.system.text_encoding import decode_text
 from fog_learning.data.base import DataError
-from fog_learning.data.boxes.folder import BoxFolder, decode_text, part_named, path_names, read_bytes, read_start
+from fog_learning.data.boxes.folder import BoxFolder, part_named, path_names, read_bytes, read_start
 from fog_learning.data.boxes.photo_labels import (
     NO_PHOTO,
     TWICE_LABELLED,

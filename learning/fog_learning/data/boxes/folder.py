@@ -6,7 +6,6 @@ write the paths of the machine on which they ran, and because a path must not le
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import unicodedata
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import unquote
 
+from fog_common.system.text_encoding import decode_text
 from fog_common.wire.text import printable
 from fog_learning.data.base import DataError
 from fog_learning.data.class_folders import TRAIN_FOLDERS, format_file_count, walk_files
@@ -222,16 +222,6 @@ def read_start(file: Path, size: int = 4096) -> str:
     """Return the start of a file, by which its format is recognised."""
     with file.open("rb") as stream:
         return decode_text(stream.read(size))
-
-
-def decode_text(content: bytes) -> str:
-    """Decode UTF-8 or UTF-16, or else what Windows writes in western Europe."""
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16", "replace")
-    try:
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return content.removeprefix(codecs.BOM_UTF8).decode("cp1252", "replace")
 
 
 def _folded(name: str) -> str:

@@ -9,15 +9,8 @@ from collections.abc import Collection, Container
 from pathlib import Path
 from typing import Final
 
-from fog_learning.data.boxes.folder import (
-    PART_BY_WORD,
-    BoxFolder,
-    Part,
-    decode_text,
-    part_named,
-    read_bytes,
-    shared_depth,
-)
+from fog_common.system.text_encoding import decode_text
+from fog_learning.data.boxes.folder import PART_BY_WORD, BoxFolder, Part, part_named, read_bytes, shared_depth
 from fog_learning.data.boxes.photo_labels import PartList
 from fog_learning.data.train_test import unused_validation_note
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from fog_learning.data.boxes.folder import BoxFolder, decode_text, read_bytes, read_start
+from fog_common.system.text_encoding import decode_text
+from fog_learning.data.boxes.folder import BoxFolder, read_bytes, read_start
 from fog_learning.data.boxes.photo_labels import (
     NO_PHOTO,
     TWICE_LABELLED,

@@ -8,15 +8,8 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
-from fog_learning.data.boxes.folder import (
-    PART_BY_WORD,
-    BoxFolder,
-    decode_text,
-    path_names,
-    read_bytes,
-    read_start,
-    shared_depth,
-)
+from fog_common.system.text_encoding import decode_text
+from fog_learning.data.boxes.folder import PART_BY_WORD, BoxFolder, path_names, read_bytes, read_start, shared_depth
 from fog_learning.data.boxes.parts import read_photo_list
 from fog_learning.data.boxes.photo_labels import PartList, label_error
 

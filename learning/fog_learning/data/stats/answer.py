@@ -1,11 +1,7 @@
 """The child process in which an agent answers a query for statistics.
 
-It runs as `python -m fog_learning.data.stats.answer`, reads a `StatsWorkItem` (the `order`) from standard input and
-writes a `StatsAnswer`, both as msgpack. The operator is the person who asked, with `fogctl data stats`. The statistics
-are sealed (encrypted for the operator) here, before the agent's main process sees them.
-
-A request has a random id, its `ticket`. The operator's first request asks for counts and moments. The second adds
-`limits`, the range of each column's histogram.
+It reads a `StatsWorkItem` from standard input and writes a `StatsAnswer`, both as msgpack. The statistics are sealed
+for the operator here, before the agent's main process sees them.
 """
 
 from __future__ import annotations
@@ -53,7 +49,7 @@ def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> Stats
         )
     if keys is None or operator is None:
         return StatsAnswer(order.node, request.ticket, content)
-    envelope = seal_envelope(keys, operator, request.associated_data("figures"), content)  # figures: the statistics
+    envelope = seal_envelope(keys, operator, request.associated_data("figures"), content)
     return StatsAnswer(order.node, request.ticket, envelope)
 
 
@@ -73,18 +69,18 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
 def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
     from fog_learning.data.stats.measure import measure_dataset, survey_dataset
-    from fog_learning.data.stats.outline import outline_examples
     from fog_learning.data.stats.series_pattern import by_quantity
     from fog_learning.data.stats.source import read_dataset_columns
 
     request = order.query.request
     try:
         if request.outline is not msgspec.UNSET:
+            from fog_learning.data.stats.outline import outline_examples
+
             paths = {request.data: order.path}
             outline = outline_examples(request.outline, request.data, paths, {}, order.withhold_classes)
             return DatasetSummary(outline=outline)
         path, format = Path(order.path), config.convert(request.format, TableFormat)
-        # Below `min_rows` no column is described. `withhold_classes` omits the number of rows in each class.
         if request.with_patterns:
             summary = survey_dataset(
                 request.data, path, request.label, format, request.min_rows, order.withhold_classes
@@ -95,7 +91,6 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
             summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
-        # `unsealed` is the form of the error's text that may travel unencrypted.
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))
     except Exception as error:  # its text may quote a row, and a crash report would travel unencrypted
         return DatasetSummary(

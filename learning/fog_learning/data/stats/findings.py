@@ -1,8 +1,4 @@
-"""Build the report that `fogctl data stats` prints on a data set that many nodes hold. Does no I/O.
-
-The report has findings, which are plain sentences on what stands out, such as a missing column or a different unit on
-one node. Each `PooledColumn` has the statistics `overall` and those of each of its `nodes`. A word is a categorical
-value, and `deviation` is a standard deviation.
+"""Builds the report of `fogctl data stats`, whose findings are plain sentences on what stands out. Does no I/O.
 
 For privacy, a node reports no count below `MIN_REPORTED_COUNT`. Rare words are therefore absent from a column's
 `counts`, and `few_missing` says that some values are missing, but too few to report their number.
@@ -56,8 +52,6 @@ def build_stats_report(
     """Combine the nodes' answers into a report.
 
     Args:
-        dataset_name: The name of the data set.
-        answers: The summary from each node.
         limits: The range of each column's histogram, as sent in the query.
         min_rows: The minimum number of rows that a node needs to share statistics, as sent in the query.
         unanswered: Why some nodes did not answer the first query, or the second one for histograms.
@@ -95,10 +89,6 @@ def build_stats_report(
 
 
 def _node_stats(name: str, summary: DatasetSummary, columns: Sequence[PooledColumn]) -> NodeStats:
-    """Return a node's part of the report.
-
-    A column's `distance` says how far the node's values are from those of the others, from 0 (alike) to 1 (no overlap).
-    """
     node_columns = tuple(column.nodes[name] for column in columns if name in column.nodes)
     distances = [(stats.distance, stats.name) for stats in node_columns if stats.distance is not None]
     distance, farthest_column = max(distances, default=(None, ""))
@@ -127,12 +117,14 @@ def _object_findings(objects: Sequence[ObjectStats], summaries: SummariesByNode)
         if summary.objects is None:
             continue
         if rare := [entry.name for entry in objects if entry.name not in summary.objects]:
-            classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {format_list(rare)} are"
-            yield NodeFinding(
-                "missing_class", node, "", f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} photos"
-            )
+            yield NodeFinding("missing_class", node, "", _rare_classes_text(rare, "photos"))
         elif not objects:
             yield NodeFinding("missing_class", node, "", f"no class is in {MIN_REPORTED_COUNT} photos or more")
+
+
+def _rare_classes_text(names: Sequence[str], examples: str) -> str:
+    classes = f"class {names[0]} is" if len(names) == 1 else f"classes {format_list(names)} are"
+    return f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} {examples}"
 
 
 def _group_findings(node_findings: Sequence[NodeFinding], node_count: int) -> tuple[DataFinding, ...]:
@@ -225,13 +217,7 @@ def _class_findings(label: PooledColumn, summaries: SummariesByNode, min_rows: i
         if node_column.kind != "word" or value_count < min_rows or summaries[node].columns[node_column.name].withheld:
             continue
         if rare := [name for name in label.overall.counts if name not in node_column.counts]:
-            classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {format_list(rare)} are"
-            yield NodeFinding(
-                "missing_class",
-                node,
-                node_column.name,
-                f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} rows",
-            )
+            yield NodeFinding("missing_class", node, node_column.name, _rare_classes_text(rare, "rows"))
         elif not node_column.few_missing and sum(node_column.counts.values()) < value_count:
             yield NodeFinding(
                 "missing_class",

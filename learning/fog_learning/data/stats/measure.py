@@ -1,9 +1,7 @@
-"""Compute the statistics that a node reports about its columns. All rules on what may leave the node are here.
+"""Computes the statistics that a node reports about its columns. All rules on what may leave the node are here.
 
-They answer an operator's `fogctl data stats`. To protect single rows, no count below `MIN_REPORTED_COUNT` is reported,
-and None stands for such a count. A column of kind `word` is categorical: its `values` are indices into its `words`,
-with -1 if missing. A channel of images counts as one column, with many values per row. `MAX_ITEMS` is the limit on the
-length of a list in a message.
+To protect single rows, no count below `MIN_REPORTED_COUNT` is reported, and None stands for such a count. A channel of
+images counts as one column, with many values per row.
 """
 
 from __future__ import annotations
@@ -29,7 +27,6 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.rounding import rounded_moments
-from fog_learning.data.stats.patterns import find_patterns
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
 from fog_learning.data.tables.reader import Column
 from fog_learning.job.table_format import TableFormat
@@ -67,7 +64,6 @@ def measure_dataset(
     """Summarise a data set, leaving out anything that describes too few rows.
 
     Args:
-        source: Its columns.
         min_rows: A data set or a column with fewer values is not described.
         limits: The range of the equal-width bins, for each column that should get a histogram.
         withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses
@@ -99,13 +95,14 @@ def measure_dataset(
             bin_runs = _histogram(values, *limits[name]) if name in limits else ()
             columns[name] = replace(summary, moments=moments, bin_runs=bin_runs)
     objects = None if withhold_classes or source.objects is None else _reported_objects(source.objects)
-    # The notes are the loader's remarks for the user on the files.
     summary_of_all = DatasetSummary(
         source.rows, source.shape, source.label, columns, source.notes[:20], objects=objects
     )
     is_table = not source.shape and source.objects is None
     if not (with_patterns and is_table):
         return summary_of_all
+    from fog_learning.data.stats.patterns import find_patterns
+
     return replace(summary_of_all, patterns=find_patterns(source, withhold_classes))
 
 
@@ -141,7 +138,8 @@ def _present_values(column: Column) -> Array:
         return np.asarray(values[values >= 0])
     if values.ndim > 1:
         return values
-    return np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
+    is_present = np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE
+    return values if is_present.all() else np.asarray(values[is_present])
 
 
 def _may_be_classes(column: Column, values: Array) -> bool:
@@ -177,7 +175,7 @@ def _chunks(values: Array) -> Iterator[Array]:
     """Yield the values as float64 in chunks of about BLOCK_VALUES, since a copy of all images would be large."""
     rows_per_chunk = max(1, BLOCK_VALUES // values[0].size)
     return (
-        values[first : first + rows_per_chunk].astype(np.float64).ravel()
+        values[first : first + rows_per_chunk].astype(np.float64, copy=False).ravel()
         for first in range(0, len(values), rows_per_chunk)
     )
 
@@ -187,7 +185,7 @@ def _moments(values: Array) -> tuple[float, float]:
     first_value = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
     mean = first_value + sum(float((chunk - first_value).sum()) for chunk in _chunks(values)) / values.size
     variance = sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size
-    farthest = max(float(np.abs(chunk - mean).max()) for chunk in _chunks(values))
+    farthest = max(float(values.max()) - mean, mean - float(values.min()))
     mean, variance = rounded_moments(mean, variance, farthest, len(values))
     return mean, sqrt(variance)
 
@@ -197,6 +195,6 @@ def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
     edges = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1)
     counts = np.zeros(HISTOGRAM_BINS + 2, np.int64)
     for chunk in _chunks(values):
-        counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=HISTOGRAM_BINS + 2)
+        counts += np.diff(np.searchsorted(np.sort(chunk), edges), prepend=0, append=len(chunk))
     # For images the minimum count is in pixels, so that they come from at least MIN_REPORTED_COUNT images.
     return merge_small_bins(counts.tolist(), MIN_REPORTED_COUNT * values[0].size)

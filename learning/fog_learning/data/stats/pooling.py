@@ -1,11 +1,6 @@
-"""Combine the statistics of all nodes, and measure how far each node is from the others. Does no I/O.
+"""Combines the statistics of all nodes, and measures how far each node is from the others. Does no I/O.
 
-This runs on the operator's machine, for `fogctl data stats`. A first query to the nodes returns each column's `moments`
-(mean and standard deviation), or the counts of its words (categorical values). `bin_limits` derives histogram ranges
-from these, and a second query returns histograms, which have one extra bin below the range and one above.
-
-For privacy, nodes report no small counts. They omit rare words, and merge sparse bins into `bin_runs` of (first bin,
-exclusive end, count). `few_missing` counts the nodes that have missing values, but too few to report their number.
+For privacy, nodes omit rare words and merge sparse bins, so some counts are estimated.
 """
 
 from __future__ import annotations
@@ -106,25 +101,17 @@ def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float
 def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, float] | None) -> PooledColumn:
     kind, matching_nodes = _majority_kind(name, summaries)
     nodes = {
-        node: _node_column_stats(name, summary.columns[name])
+        node: _column_stats(name, summary.columns[name])
         for node, summary in summaries.items()
         if name in summary.columns
     }
-    mean, deviation = _pooled_moments(name, matching_nodes) or (None, None)
     word_counts = Counter[str]()
     for node in matching_nodes:
         word_counts.update(nodes[node].counts)
     missing = sum(nodes[node].missing for node in matching_nodes)
+    pooled = ColumnSummary(kind, missing, _pooled_moments(name, matching_nodes), dict(word_counts.most_common()))
     few_missing = sum(nodes[node].few_missing for node in matching_nodes)
-    overall = ColumnStats(
-        name=name,
-        kind=kind,
-        missing=missing,
-        few_missing=few_missing,
-        mean=mean,
-        deviation=deviation,
-        counts=dict(word_counts.most_common()),
-    )
+    overall = replace(_column_stats(name, pooled), few_missing=few_missing)
     counts_by_node: dict[str, Sequence[float]] = {}
     if word_counts:
         word_counts_by_node = {node: nodes[node].counts for node in matching_nodes if nodes[node].counts}
@@ -164,7 +151,7 @@ def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, flo
     return PooledColumn(overall, nodes)
 
 
-def _node_column_stats(name: str, column: ColumnSummary) -> ColumnStats:
+def _column_stats(name: str, column: ColumnSummary) -> ColumnStats:
     mean, deviation = column.moments or (None, None)
     few_missing = int(column.missing is None)
     return ColumnStats(

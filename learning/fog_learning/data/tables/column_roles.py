@@ -1,8 +1,7 @@
-"""Choose by name which columns of a table are the label, the features and the ids.
+"""Chooses by name which columns of a table are the label, the features and the ids.
 
-The choice follows the job file's keys `data.label`, `data.features`, `data.ignore` and `data.id`, which arrive as
-`LoadOptions`. Without them, conventional names decide. Notes are warnings for the user. An error's second message, or
-one that is marked `public`, is what a node with private data may report.
+The choice follows the job file's keys `data.label`, `data.features`, `data.ignore` and `data.id`. Without them,
+conventional names decide.
 """
 
 from __future__ import annotations
@@ -74,7 +73,10 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
         )
     positions = named_column_positions(file, header)
     if options.use_all_columns:
-        return _select_all_columns(file, header, options.label)
+        label_position = None if options.label else usual_label_position(header)
+        if label_position is None:
+            label_position = header.index(find_label_column(file, list(header), options.label))
+        return select_all_columns(header, label_position)
     if len(positions) < len(header):
         unnamed = ", ".join(str(index) for index, column in enumerate(header, 1) if column not in positions)
         notes.append(f"{file}: no name for column {unnamed}, which is ignored (an index, as pandas writes it)")
@@ -93,11 +95,7 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
         (column for column in usable if column not in (label, id_name)), key=natural_sort_key
     )
     if missing := [column for column in features if column not in positions]:
-        raise DataError(
-            f"{file} has no column {', '.join(missing)}, which data.features names (found: "
-            f"{format_column_names(header)})",
-            f"the table has no column {', '.join(missing)}, which data.features names",
-        )
+        raise _unknown_column_error(file, ", ".join(missing), "data.features", header)
     if label in features:
         raise DataError(public(f"data.features names {label}, which is the label"))
     if not features:
@@ -134,10 +132,13 @@ def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, n
     return [name for name in names if name not in labels]
 
 
-def _select_all_columns(file: Path, header: tuple[str, ...], requested_label: str | None) -> ColumnSelection:
+def usual_label_position(header: tuple[str, ...]) -> int | None:
+    names = [name.lower() for name in header]
+    return next((names.index(name) for name in LABEL_COLUMNS if name in names), None)
+
+
+def select_all_columns(header: tuple[str, ...], label: int | None) -> ColumnSelection:
     """Take every column but the label as a feature, in file order, even one that is unnamed or holds ids."""
-    label_candidates = (column for name in LABEL_COLUMNS for column in header if column.lower() == name)
-    label = header.index(find_label_column(file, list(header), requested_label or next(label_candidates, None)))
     return ColumnSelection(
         label, {column: index for column, index in all_column_positions(header).items() if index != label}
     )
@@ -149,10 +150,7 @@ def find_id_column(file: Path, positions: dict[str, int], label: str, options: L
         unused_columns = (column for column in positions if column not in (label, *options.features))
         return next((column for column in unused_columns if column.lower() == DEFAULT_ID_COLUMN), None)
     if options.id not in positions:
-        raise DataError(
-            f"{file} has no column {options.id}, which data.id names (found: {format_column_names(positions)})",
-            f"the table has no column {options.id}, which data.id names",
-        )
+        raise _unknown_column_error(file, options.id, "data.id", positions)
     if options.id in (label, *options.features):
         raise DataError(
             public(f"data.id names {options.id}, which is {'the label' if options.id == label else 'in data.features'}")
@@ -164,11 +162,7 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
     """Return the name of the label column. Raise `DataError` if it is missing or ambiguous."""
     if requested_label is not None:
         if requested_label not in columns:
-            raise DataError(
-                f"{file} has no column {requested_label}, which data.label names (found: "
-                f"{format_column_names(columns)})",
-                f"the table has no column {requested_label}, which data.label names",
-            )
+            raise _unknown_column_error(file, requested_label, "data.label", columns)
         return requested_label
     candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
     if not candidates:
@@ -191,6 +185,14 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
             "column y may be the label, or a coordinate beside x; set data.label",
         )
     return candidates[0]
+
+
+def _unknown_column_error(file: Path, name: str, key: str, found: Iterable[str]) -> DataError:
+    """`name` comes from the job, so it may leave the node."""
+    return DataError(
+        f"{file} has no column {name}, which {key} names (found: {format_column_names(found)})",
+        f"the table has no column {name}, which {key} names",
+    )
 
 
 def format_column_names(columns: Iterable[str], max_names: int = 8) -> str:

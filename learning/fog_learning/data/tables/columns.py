@@ -1,9 +1,7 @@
-"""Agree across nodes on how a table's non-numeric columns are encoded. Does no I/O.
+"""Agrees across nodes on how a table's non-numeric columns are encoded. Does no I/O.
 
-A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value. Each node reports its words in
-an `ExampleSummary`, and they are merged into one vocabulary, which is a tuple of words for each column. Words are
-one-hot encoded and times become sines and cosines, so one raw column may become several model inputs. `Inputs`
-describes the model's inputs for the whole job, with their normalisation (value - shift) / divide.
+Each node reports its words in an `ExampleSummary`, and they are merged into one vocabulary. Words are one-hot encoded
+and times become sines and cosines, so one raw column may become several model inputs.
 """
 
 from __future__ import annotations

@@ -173,7 +173,10 @@ def _are_ticks(steps: Array, sample: Array) -> bool:
     usual_step = np.median(steps)
     if usual_step <= 0 or (np.abs(steps - usual_step) <= 0.1 * usual_step).mean() < 0.7:
         return False
-    starts_at_zero = 0 <= sample.min() <= 1.1 * usual_step and abs(usual_step - round(usual_step, 3)) < 1e-9
+    is_short_cycle = (steps < 0).sum() > _MAX_DEVICES + len(steps) / 60  # a useful feature, as the minutes are
+    starts_at_zero = (
+        not is_short_cycle and 0 <= sample.min() <= 1.1 * usual_step and abs(usual_step - round(usual_step, 3)) < 1e-9
+    )
     # A historian draws straight lines between the readings of a pressure, which moves little against its level.
     is_slow_drift = usual_step != 1 and np.ptp(sample) < _MAX_DRIFT * abs(sample).max() and np.ptp(steps) > 0
     return bool(((sample == np.floor(sample)).all() and not is_slow_drift) or starts_at_zero or sample.min() > 1e9)

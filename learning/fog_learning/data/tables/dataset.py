@@ -1,14 +1,8 @@
-"""Load a data set from tables, such as CSV or Parquet files.
+"""Loads a data set from tables, such as CSV or Parquet files.
 
 `find_table_files` finds the files of each part (training and test), `select_columns` decides by name what each column
-is for, `read_selected_columns` reads them, and `to_labelled_rows` turns them into rows. Plain numbers become x in
-`feature_matrix`. Other tables go through `raw_matrix`, and their "raw" values are encoded later, once all nodes have
-agreed on a vocabulary.
-
-A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value, which a `Column` stores as an
-index into its `words`, with -1 if missing. "Format version 1" is the layout of the models that foglearn saved before
-release 0.1.0. The second argument of an error is the message that a node with private data reports instead of the
-first.
+is for, `read_selected_columns` reads them, and `to_labelled_rows` turns them into rows. Words and times stay "raw" in
+these, and are encoded once all nodes have agreed on a vocabulary.
 """
 
 from __future__ import annotations
@@ -26,17 +20,17 @@ from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_common.wire.data.name_words import names_time, split_words
-from fog_learning.data.arrays import FLOAT32_MAX, fits_float32, float32_problem, smallest_float_dtype
+from fog_learning.data.arrays import FLOAT32_MAX, float32_problem, smallest_float_dtype
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.labels import Labels, merged_labels_note, normalise_label
 from fog_learning.data.tables.column_roles import (
-    LABEL_COLUMNS,
     ColumnSelection,
-    all_column_positions,
     format_column_names,
     named_column_positions,
+    select_all_columns,
     select_columns,
+    usual_label_position,
 )
 from fog_learning.data.tables.counters import counting_features, oldest_first
 from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
@@ -110,10 +104,10 @@ def _without_error_codes(source: TableFiles, table: Table, selection: ColumnSele
     return _without_rows(table, is_dropped, notes)
 
 
-def describe_raw_columns(
-    table: Table, features: dict[str, int], options: LoadOptions, train_columns: Sequence[InputColumn] = ()
+def _describe_raw_columns(
+    table: Table, features: dict[str, int], options: LoadOptions, train_columns: Sequence[InputColumn]
 ) -> tuple[InputColumn, ...]:
-    """Build `Dataset.columns`. For a test part, pass `train_columns` so that their words keep their indices."""
+    """Build `Dataset.columns`. A table of plain numbers needs none."""
     if options.missing != "keep" and all(table.columns[position].kind == "number" for position in features.values()):
         return ()
     train_words = {column.name: column.words for column in train_columns}
@@ -124,20 +118,19 @@ def describe_raw_columns(
     )
 
 
-def raw_matrix(
-    table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], options: LoadOptions, dtype: str = ""
+def _feature_matrix(
+    table: Table, features: dict[str, int], raw_columns: Sequence[InputColumn], allow_missing: bool, dtype: str
 ) -> Array:
-    """Build x as `feature_matrix` does, but with each word as its index in `raw_columns`, and NaN for missing values.
+    """Build x, with each word as its index in `raw_columns`. Each column leaves `table` as it is copied, to free it.
 
-    Raises:
-        DataError: A value is too large, or is missing where that is not allowed.
+    Without a `dtype`, x gets the smallest one that preserves the columns' variation.
     """
-    dtypes = [_checked_dtype(table, position, name, options.missing == "keep") for name, position in features.items()]
-    x = np.empty((table.rows, len(raw_columns)), dtype or max(dtypes))  # "float64" sorts after "float32"
-    for target_index, (position, raw_column) in enumerate(zip(features.values(), raw_columns, strict=True)):
+    dtypes = [_checked_dtype(table, position, name, allow_missing) for name, position in features.items()]
+    x = np.empty((table.rows, len(features)), dtype or max(dtypes))  # "float64" sorts after "float32"
+    for target_index, position in enumerate(features.values()):
         column = table.columns.pop(position)
         if column.kind == "word":
-            code_by_word = {word: code for code, word in enumerate(raw_column.words)}
+            code_by_word = {word: code for code, word in enumerate(raw_columns[target_index].words)}
             # The last entry is for the index -1 of a missing word.
             new_codes = np.array([*(code_by_word[word] for word in column.words), np.nan])
             x[:, target_index] = new_codes[column.values]
@@ -147,7 +140,7 @@ def raw_matrix(
 
 
 def kinds_note(raw_columns: Sequence[InputColumn]) -> list[str]:
-    """Return a note (a remark for the user) that lists the non-numeric columns, or no note if there are none."""
+    """Return a note that lists the non-numeric columns, or no note if there are none."""
     descriptions = [f"{column.name} ({column.kind}s)" for column in raw_columns if column.kind != "number"]
     if not descriptions:
         return []
@@ -162,20 +155,13 @@ def _checked_dtype(table: Table, position: int, name: str, allow_missing: bool) 
     if column.kind != "number":
         # float32 is too coarse for timestamps, and for the indices of very many words.
         return "float64" if column.kind == "time" or len(column.words) > 1 << 23 else "float32"
-    too_large = abs(column.values) > FLOAT32_MAX
-    if too_large.any():
-        row = int(too_large.argmax())
-        value = column.values[row]
-        raise DataError(
-            f"{table.locate_row(row)}, column {name}: {value:g} is {float32_problem(value)}; correct or remove the row",
-            f"in column {name}, a number is infinite or too large; correct or remove the row",
-        )
+    check_numeric_column(table, position, name, allow_missing=True)
     present = column.values[~column.missing, None]
     return smallest_float_dtype(present) if len(present) else "float32"
 
 
 _V1_TABLE_FORMAT: Final = TableFormat(not_missing=tuple(sorted(MISSING_MARKERS)))
-"""Format version 1 treated every label as a class, even one such as `NA`."""
+"""Models from before release 0.1.0 treated every label as a class, even one such as `NA`."""
 
 
 def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset | None:
@@ -199,7 +185,7 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
     warnings = _training_warnings(source, table, selection)
     counters = _counters(source, table, selection, options)
     conventions = table_conventions(table.columns.values(), options)
-    train = _to_part(source, table, selection, options)
+    train = to_labelled_rows(source, table, selection, options)
     test = None
     notes = [*warnings, *files.notes, *header_notes, *table.notes, *kinds_note(train.columns), *selection.notes]
     if files.test:
@@ -215,7 +201,7 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
             )
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, selection.features))
         table = _read_complete_rows(source, test_selection, replace(options, kinds=kinds, conventions=conventions))
-        test = _to_part(source, table, test_selection, options, train)
+        test = to_labelled_rows(source, table, test_selection, options, train.x.dtype.name, train.columns)
         notes += table.notes
     dataset = assemble_dataset(
         name,
@@ -306,19 +292,6 @@ def _read_complete_rows(source: TableFiles, selection: ColumnSelection, options:
     return table
 
 
-def _to_part(
-    source: TableFiles,
-    table: Table,
-    selection: ColumnSelection,
-    options: LoadOptions,
-    train: LabelledRows | None = None,
-) -> LabelledRows:
-    """Return the rows of the training part, or of the test part if `train` is given."""
-    raw_columns = describe_raw_columns(table, selection.features, options, train.columns if train else ())
-    dtype = train.x.dtype.name if train else ""
-    return to_labelled_rows(source, table, selection, options, dtype, raw_columns)
-
-
 def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
     """Open the files of one part and find their columns. For private data, refuse a header that may be a data row."""
     source = open_table(files, options.format, (*options.features, *filter(None, (options.label, options.id))))
@@ -382,12 +355,13 @@ def to_labelled_rows(
     selection: ColumnSelection,
     options: LoadOptions,
     dtype: str = "",
-    raw_columns: tuple[InputColumn, ...] = (),
+    train_columns: Sequence[InputColumn] = (),
 ) -> LabelledRows:
     """Turn the result of `read_selected_columns` into rows, removing the feature columns from `table`.
 
-    See `feature_matrix` for `dtype`, and `Dataset.columns` for `raw_columns`.
+    A test part takes the `dtype` and the columns of the training part, so that their words keep their indices.
     """
+    raw_columns = _describe_raw_columns(table, selection.features, options, train_columns)
     location = source.files[0] if len(source.files) == 1 else source.files[0].parent
     y = None if selection.label is None else labels_from_column(table, selection.label, source.names[selection.label])
     ids = None
@@ -396,37 +370,8 @@ def to_labelled_rows(
         ids, no_ids_reason = try_parse_ids(
             location, column_texts(table.columns[selection.id]), required=options.id is not None
         )
-    if raw_columns:
-        x = raw_matrix(table, selection.features, raw_columns, options, dtype)
-    else:
-        x = feature_matrix(table, selection.features, dtype)
+    x = _feature_matrix(table, selection.features, raw_columns, options.missing == "keep", dtype)
     return LabelledRows(location, x, y, ids=ids, no_ids_reason=no_ids_reason, columns=raw_columns)
-
-
-def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> Array:
-    """Build x with shape (rows, features). Each column is removed from `table` as it is copied, to free its memory.
-
-    Args:
-        table: The table that holds the features.
-        features: The position of each feature by name, in the model's order.
-        dtype: The dtype of x. If empty, the smallest one that preserves the columns' variation is used.
-    """
-    for name, position in features.items():
-        if (kind := table.columns[position].kind) in ("word", "time"):
-            raise AmbiguousDataError(
-                f"{table.locate_row(0)}, column {name}: it holds {kind}s, not numbers; "
-                "leave the column out with data.ignore",
-                f"column {name} holds {kind}s, not numbers; leave it out with data.ignore",
-            )
-        check_no_missing(table, position, name)
-        check_numeric_column(table, position, name)
-    dtype = dtype or max(
-        smallest_float_dtype(table.columns[position].values[:, None]) for position in features.values()
-    )
-    x = np.empty((table.rows, len(features)), dtype)
-    for target_index, position in enumerate(features.values()):
-        x[:, target_index] = table.columns.pop(position).values
-    return x
 
 
 def check_numeric_column(
@@ -434,11 +379,13 @@ def check_numeric_column(
     position: int,
     name: str,
     remedy: str = "correct or remove the row, or leave the column out with data.ignore",
+    allow_missing: bool = False,
 ) -> None:
     """Raise `DataError` with the line of the column's first number that is missing or does not fit float32."""
     values = table.columns[position].values
-    if not fits_float32(values):
-        row = int((abs(values) <= FLOAT32_MAX).argmin())  # the first False, which a NaN gives too
+    is_bad = abs(values) > FLOAT32_MAX if allow_missing else ~(abs(values) <= FLOAT32_MAX)
+    if is_bad.any():
+        row = int(is_bad.argmax())
         value = values[row]
         reason = "the value is missing" if np.isnan(value) else f"{value:g} is {float32_problem(value)}"
         raise DataError(
@@ -478,26 +425,24 @@ def column_texts(column: Column) -> tuple[str, ...]:
 
 
 def read_table_by_position(file: Path) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
-    """Read all columns but the label in the order of the file, as format version 1 did.
+    """Read all columns but the label in the order of the file, as the models from before release 0.1.0 did.
 
     Returns:
         The rows, the names of their columns, and each row's label as it is written (() without a label column).
     """
     source = open_table([file], _V1_TABLE_FORMAT)
     named_column_positions(file, source.names)  # raises for duplicate names
-    label = next(
-        (position for name in LABEL_COLUMNS for position, column in enumerate(source.names) if column.lower() == name),
-        None,
-    )
-    selection = ColumnSelection(
-        label,
-        {column: position for column, position in all_column_positions(source.names).items() if position != label},
-    )
+    selection = select_all_columns(source.names, usual_label_position(source.names))
+    label = selection.label
     if not selection.features:
         raise DataError(f"{file} has no feature columns beside the label")
     table = read_selected_columns(source, selection, LoadOptions())
-    return (
-        to_labelled_rows(source, table, selection, LoadOptions(), "float64"),
-        tuple(selection.features),
-        () if label is None else column_texts(table.columns[label]),
-    )
+    for name, position in selection.features.items():
+        if (kind := table.columns[position].kind) in ("word", "time"):
+            raise AmbiguousDataError(
+                f"{table.locate_row(0)}, column {name}: it holds {kind}s, not numbers; "
+                "leave the column out with data.ignore",
+                f"column {name} holds {kind}s, not numbers; leave it out with data.ignore",
+            )
+    rows = replace(to_labelled_rows(source, table, selection, LoadOptions(), "float64"), columns=())
+    return rows, tuple(selection.features), () if label is None else column_texts(table.columns[label])

@@ -1,9 +1,7 @@
-"""Encode a table's raw columns as numbers, before they are scaled. A model's exported ONNX graph does the same.
+"""Encodes a table's raw columns as numbers, before they are scaled. A model's exported ONNX graph does the same.
 
-Words (categorical values) are one-hot encoded, times become sines and cosines of their phase in the day and the week,
-and missing numbers are filled in. An `InputColumn` describes a column as the model expects it, with the vocabulary of
-all nodes. A `Column` holds the values from one file, with each word as an index into that file's own `words`, and -1 if
-missing.
+Words are one-hot encoded, times become sines and cosines of their phase in the day and the week, and missing numbers
+are filled in. An `InputColumn` has the vocabulary of all nodes, and a `Column` only the words of one file.
 """
 
 from __future__ import annotations
@@ -92,5 +90,4 @@ def dry_run_rows(raw_columns: Sequence[InputColumn], x: Array) -> Array:
 
     A node does this in its check before a job starts, when the nodes have not yet agreed on a vocabulary.
     """
-    # UNSCALED_KINDS are the words and the times.
     return np.where(np.isnan(x) | np.array([column.kind in UNSCALED_KINDS for column in raw_columns]), 0, x)

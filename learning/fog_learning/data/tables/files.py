@@ -1,8 +1,6 @@
-"""Find the files in a folder that hold a data set's table, and divide them into training and test files.
+"""Finds the files in a folder that hold a data set's table, and divides them into training and test files.
 
-One table may be spread over several files. A "part" is the training or the test part, and an entry is a file or a
-subfolder. Notes are warnings for the user. The second argument of a `DataError` is the message that a node with private
-data reports instead of the first.
+A "part" is the training or the test part, and an entry is a file or a subfolder.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from fog_common.system.text_encoding import decode_text
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import MAX_FOLDER_DEPTH
 from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in
@@ -55,9 +54,9 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
         return TrainTestFiles((path,)) if is_table else None
 
     def list_logger_tables(folder: Path) -> list[Path]:
-        return [file for file in _list_logger_files(folder) if holds_table(file, options.format)]
+        return [file for file in _list_files(folder, logger_suffix) if holds_table(file, options.format)]
 
-    found = _find_parts(path, options, _list_tables)
+    found = _find_parts(path, options, lambda folder: _list_files(folder, _is_table))
     if found is None and len(list(islice(_images_below(path), 2))) < 2:
         found = _find_parts(path, options, list_logger_tables)
     return found and replace(found, notes=(*found.notes, *_unread_logger_files_note(path, found, options)))
@@ -65,7 +64,7 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
 
 def _find_parts(path: Path, options: LoadOptions, list_tables: Callable[[Path], list[Path]]) -> TrainTestFiles | None:
     files = list_tables(path)
-    folders = [entry for entry in list_visible(path) if entry.is_dir() and os.access(entry, os.R_OK)]
+    folders = _folders_in(path)
     if _has_image_classes(folders):
         files = [file for file in files if not _describes_images(file, options)]
         folders = []
@@ -124,8 +123,8 @@ def table_suffix(file: Path) -> str:
     return next((suffix for suffix in TABLE_SUFFIXES if file.name.lower().endswith(suffix)), logger_suffix(file))
 
 
-def _list_logger_files(folder: Path) -> list[Path]:
-    files = [file for file in list_visible(folder) if logger_suffix(file) and file.is_file()]
+def _list_files(folder: Path, is_wanted: Callable[[Path], object]) -> list[Path]:
+    files = [file for file in list_visible(folder) if is_wanted(file) and file.is_file()]
     return sorted(files, key=lambda file: natural_sort_key(file.name))
 
 
@@ -134,7 +133,7 @@ def _unread_logger_files_note(path: Path, found: TrainTestFiles, options: LoadOp
     read_files = {*found.train, *found.test}
     suffix = table_suffix(found.train[0]).removesuffix(".gz")
     folders = dict.fromkeys(file.parent for file in (*found.train, *found.test))
-    unread = [file for folder in folders for file in _list_logger_files(folder) if file not in read_files]
+    unread = [file for folder in folders for file in _list_files(folder, logger_suffix) if file not in read_files]
     if logger_suffix(found.train[0]):
         names = [
             file.name
@@ -152,26 +151,18 @@ def _unread_logger_files_note(path: Path, found: TrainTestFiles, options: LoadOp
 def _images_below(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path]:
     """Yield the image files in a folder and its subfolders."""
     yield from images_in(folder)
-    for entry in list_visible(folder) if max_depth else ():
-        if entry.is_dir() and os.access(entry, os.R_OK):
-            yield from _images_below(entry, max_depth - 1)
+    for entry in _folders_in(folder) if max_depth else ():
+        yield from _images_below(entry, max_depth - 1)
 
 
-def _list_tables(folder: Path) -> list[Path]:
-    """List a folder's tables in natural order, skipping Excel's lock files and documents such as README.txt."""
-    files = [
-        file
-        for file in list_visible(folder)
-        if file.name.lower().endswith(TABLE_SUFFIXES) and not file.name.startswith("~$") and file.is_file()
-    ]
-    tables = [
-        file for file in files if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)
-    ]
-    return sorted(tables, key=lambda file: natural_sort_key(file.name))
+def _is_table(file: Path) -> bool:
+    """Whether a file is named like a table, and is neither Excel's lock file nor a document such as README.txt."""
+    is_document = table_suffix(file) == ".txt" and _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)
+    return file.name.lower().endswith(TABLE_SUFFIXES) and not file.name.startswith("~$") and not is_document
 
 
 def _keep_preferred_format(files: list[Path]) -> list[Path]:
-    """Keep only the files of one format, preferring CSV.
+    """Keep only the files of one format, preferring CSV, and anything to plain text.
 
     A gzipped file, such as an old log, has the format of its content. It is dropped if an unpacked copy exists.
     """
@@ -180,13 +171,12 @@ def _keep_preferred_format(files: list[Path]) -> list[Path]:
         for file in files
         if not (file.suffix.lower() == ".gz" and file.with_suffix("") in files)
     }
-    preferred_format = min(formats.values(), key=_format_rank, default="")
+    preferred_format = min(formats.values(), key=lambda name: (name != ".csv", name == ".txt", name), default="")
     return [file for file, format in formats.items() if format == preferred_format]
 
 
-def _format_rank(suffix: str) -> tuple[bool, bool, str]:
-    """Sort CSV first, plain text last, and the others by name."""
-    return suffix != ".csv", suffix == ".txt", suffix
+def _folders_in(folder: Path) -> list[Path]:
+    return [entry for entry in list_visible(folder) if entry.is_dir() and os.access(entry, os.R_OK)]
 
 
 def _has_train_and_test(files: list[Path], as_test: Collection[Path] = ()) -> bool:
@@ -199,7 +189,7 @@ def _describes_images(file: Path, options: LoadOptions) -> bool:
     if options.label or options.features or options.ignore:
         return False  # the job names columns, so it is meant to read a table
     with file.open("rb") as content:
-        first_text = content.read(1 << 16).replace(b"\0", b"").decode("latin-1").lower()
+        first_text = decode_text(content.read(1 << 16)).lower()
     has_metadata_name = re.search(r"meta|label|annotation|class|index|manifest", file.stem.lower())
     return (
         bool(has_metadata_name)
@@ -210,10 +200,5 @@ def _describes_images(file: Path, options: LoadOptions) -> bool:
 
 def _has_image_classes(folders: list[Path]) -> bool:
     """Whether two or more folders, here or one level down, hold images."""
-    image_folders = (
-        entry
-        for folder in folders
-        for entry in (folder, *list_visible(folder))
-        if entry.is_dir() and os.access(entry, os.R_OK) and images_in(entry)
-    )
+    image_folders = (entry for folder in folders for entry in (folder, *_folders_in(folder)) if images_in(entry))
     return len(list(islice(image_folders, 2))) == 2

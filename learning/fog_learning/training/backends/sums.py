@@ -2,7 +2,7 @@
 
 The protocols are those of any job with a Strategy. The sums travel beside the weights, in the Strategy's sidecar
 (`strategies/custom.py`). The op `train` fills them in and leaves the weights alone, and `aggregate` computes the next
-weights from their total. A slot is one node's numbered part of the training data.
+weights from their total.
 """
 
 from __future__ import annotations

@@ -16,8 +16,10 @@ from fog_learning.core.evaluation.report_counts import REPORT_UNKNOWN
 from fog_learning.job.sections import JobFile
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spec import ModelSpec
+from fog_learning.models.sums import feature_count
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, novelties, outputs_of
 from fog_learning.models.unknown import WHITENING
+from fog_learning.sums.base import BATCH_VALUES
 from fog_learning.training.answer_counts import answer_counts
 from fog_learning.training.backends.array_rows import ArrayExamples
 from fog_learning.training.baselines import class_shares, forecast_errors
@@ -42,9 +44,11 @@ def evaluate_rows(
     sends_mean_target = job.regression and job.evaluation.where == "federated"
     if len(rows) < (MIN_EXAMPLES if sends_mean_target else 1):
         return {EXAMPLES: 0.0}
+    most_rows = max(1, BATCH_VALUES // max(spec.classes, feature_count(spec)))
     batches = (
         (outputs_of(weights, features_of(spec, rows.scaled_inputs(index))), rows.scaled_targets(index))
-        for index in rows.batch_indices()
+        for batch in rows.batch_indices()
+        for index in np.split(batch, range(most_rows, len(batch), most_rows))
     )
     metrics = evaluate_outputs(job, spec.classes, batches, rows, inputs, with_answers)
     if with_answers and WHITENING in weights and not (job.finds_anomalies or job.regression):

@@ -1,4 +1,4 @@
-"""Opens the rows (examples) of a job that trains with numpy, including those that the node captured while serving."""
+"""Opens the rows of a job that trains with numpy, including those that the node captured while serving."""
 
 from __future__ import annotations
 

@@ -107,3 +107,7 @@ def test_a_falling_level_is_a_total_only_if_the_times_run_backwards():
     level = Column("number", 900 - np.random.default_rng(0).uniform(0.2, 1, 300).cumsum())
     assert counting_features({"x": level}) == ()
     assert counting_features({"x": level, "at": Column("time", 1.8e9 - np.arange(300.0))}) == ("x",)
+
+
+def test_a_phase_that_starts_again_every_few_rows_is_a_feature():
+    assert counters_in(np.round(np.arange(5000) * 37 % 101 / 7, 3)) == ()

@@ -68,6 +68,14 @@ def _cast(texts: ArrowArray, arrow_type: Any) -> ArrowArray | None:
         return None
 
 
+def without_texts(texts: ArrowArray, marks: Sequence[str]) -> ArrowArray:
+    """Empty the fields that hold one of the marks, in any letter case."""
+    if not marks:
+        return texts
+    folded = compute.utf8_lower(compute.utf8_trim_whitespace(texts))
+    return compute.if_else(compute.is_in(folded, to_arrow_strings([*map(str.lower, marks)])), EMPTY_TEXT, texts)
+
+
 def parse_plain_numbers(array: ArrowArray, decimal: str) -> Array | None:
     """Convert numbers, or numeric strings without thousands separators, to float64. Return None for other strings."""
     if array.type != pa.string():

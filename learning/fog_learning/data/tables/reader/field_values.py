@@ -1,8 +1,4 @@
-"""Interpret the text of one field of a table, such as a CSV cell, as a missing value, a boolean or a number.
-
-Files come from many tools and locales, so many spellings are accepted. A "word" is a categorical value, which is what a
-field is taken for if it is nothing else.
-"""
+"""Interprets the text of one field as a missing value, a boolean or a number, in the spellings of many tools."""
 
 from __future__ import annotations
 
@@ -12,22 +8,13 @@ from typing import Final
 
 from fog_learning.data.tables.reader.times import is_time
 
-_SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!")
-_LOCALISED_SHEET_ERRORS: Final = (
-    "#wert!",
-    "#bezug!",
-    "#zahl!",
-    "#valeur!",
-    "#nombre!",
-    "#valore!",
-    "#valor!",
-    "#¡valor!",
-    "#¡div/0!",
-    "#n/d",
+_SHEET_ERRORS: Final = (
+    *("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!"),
+    *("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d"),
 )
 MISSING_MARKERS: Final = frozenset(
     ["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]
-).union(_SHEET_ERRORS, _LOCALISED_SHEET_ERRORS)
+).union(_SHEET_ERRORS)
 """The spellings of a missing value, in lower case. A backslash followed by N is the NULL of database dumps."""
 NUMERIC_MISSING_MARKERS: Final = MISSING_MARKERS | {
     "none",

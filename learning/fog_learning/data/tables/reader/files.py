@@ -69,11 +69,18 @@ class TableFiles:
             DataError: A row is malformed, or a value is not of its column's kind. The message names the line.
         """
         from fog_learning.data.tables.reader.reading import read_table
+        from fog_learning.data.tables.reader.size import REMEDY
 
         conventions = conventions or TableConventions()
         if self._day_first is not None:
             conventions = structs.replace(conventions, day_first=self._day_first)
-        return read_table(self._sources, kinds, self._format, self._notes, conventions)
+        try:
+            return read_table(self._sources, kinds, self._format, self._notes, conventions)
+        except MemoryError:
+            raise DataError(
+                f"{self.files[0]} needs more memory than is free; {REMEDY}",
+                f"it needs more memory than is free; {REMEDY}",
+            ) from None
 
     def is_large(self) -> bool:
         return is_large(self._sources)
@@ -107,10 +114,8 @@ def open_table(
 ) -> TableFiles:
     """Find the columns of files that hold one table.
 
-    Args:
-        files: One or more files. A file whose suffix is not in `TABLE_SUFFIXES` is read as CSV.
-        format: The format settings that the user gave. The others are inferred.
-        expected_names: Column names that the caller looks for, which help to find the header.
+    A file whose suffix is not in `TABLE_SUFFIXES` is read as CSV. What `format` leaves open is inferred, and the
+    `expected_names` of columns help to find the header.
 
     Raises:
         DataError: A file is not a table, or the files have different columns.

@@ -192,12 +192,6 @@ def find_layout(
     The later rows of the sample show which columns hold typed values. The first row that matches them starts the data,
     and the header is chosen from the rows up to there. Titles above the header and rows of units below it are skipped.
 
-    Args:
-        location: The file or sheet, for messages.
-        first_rows: A sample from the top of the file.
-        format: The format settings that the user gave in the job file.
-        expected_names: Column names that the job file mentions, which help to recognise the header.
-
     Raises:
         DataError: There are no rows, or too many columns.
     """

@@ -17,9 +17,8 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
-from fog_learning.data.tables.reader.arrays import parse_plain_numbers
-from fog_learning.data.tables.reader.missing_marks import without_marked_numbers, without_marked_texts
-from fog_learning.data.tables.reader.size import REMEDY, MemoryBudget, check_distinct_texts_fit
+from fog_learning.data.tables.reader.arrays import parse_plain_numbers, without_texts
+from fog_learning.data.tables.reader.size import MemoryBudget, check_distinct_texts_fit
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Column, Table
 from fog_learning.job.table_format import TableFormat
@@ -35,8 +34,7 @@ class _FileColumns:
 
     A column is kept in `numbers`, as the bytes of float64 values, as long as all its values are plain numbers that the
     fast parser accepts, and in `texts` otherwise. If a later batch turns out not to be numeric, the column is read
-    again as text. `source` is the file's reader, `positions` maps the table's column positions to those of this file,
-    and `lines` has the line numbers of each batch's rows. `budget` counts what is kept.
+    again as text. `positions` maps the table's column positions to those of this file.
     """
 
     def __init__(
@@ -46,9 +44,9 @@ class _FileColumns:
         selected_positions: Collection[int],
         numeric_candidates: Collection[int],
         budget: MemoryBudget,
-        conventions: TableConventions,
+        missing_marks: Sequence[str],
     ) -> None:
-        self._conventions = conventions
+        self._missing_marks = missing_marks
         self._budget = budget
         self.source = source
         self.positions = positions
@@ -95,7 +93,7 @@ class _FileColumns:
         """Return a column as text, reading the file again if the column was parsed as numbers."""
         if position not in self.texts and self.rows:
             self._read_texts([position])
-        return [without_marked_texts(chunk, self._conventions) for chunk in self.texts.get(position, ())]
+        return [without_texts(chunk, self._missing_marks) for chunk in self.texts.get(position, ())]
 
 
 class _RowLocator:
@@ -121,28 +119,8 @@ def read_table(
     conventions: TableConventions,
 ) -> Table:
     """Implement `TableFiles.read`. Each file is paired with the positions that the table's columns have in it."""
-    location = files[0][0].location + (f" with {len(files) - 1} more files" if len(files) > 1 else "")
     conventions = replace(conventions, missing=format.missing_marks or conventions.missing)
-    try:
-        budget = MemoryBudget(location, len(kinds))
-        budget.check_before_reading(
-            [(source, [positions[position] for position in kinds]) for source, positions in files]
-        )
-        return _read_table(files, kinds, format, notes, conventions, budget)
-    except MemoryError:
-        raise DataError(
-            f"{location} needs more memory than is free; {REMEDY}", f"it needs more memory than is free; {REMEDY}"
-        ) from None
-
-
-def _read_table(
-    files: Sequence[tuple[TableSource, Sequence[int]]],
-    kinds: Mapping[int, ColumnKind | None],
-    format: TableFormat,
-    notes: Sequence[str],
-    conventions: TableConventions,
-    budget: MemoryBudget,
-) -> Table:
+    budget = MemoryBudget([(source, [positions[position] for position in kinds]) for source, positions in files])
     numeric_candidates = [
         position
         for position, kind in kinds.items()
@@ -157,7 +135,7 @@ def _read_table(
             list(kinds),
             numeric_candidates,
             budget,
-            conventions,
+            conventions.missing,
         )
         for source, positions in files
     ]
@@ -179,8 +157,7 @@ def _read_table(
         texts = [chunk for file in loaded_files for chunk in file.texts.get(position, ())]
         check_distinct_texts_fit(f"{first_source.location}, column {name},", texts)
         try:
-            column, column_notes = _build_column(loaded_files, position, kind, format, conventions)
-            columns[position] = without_marked_numbers(column, conventions)
+            columns[position], column_notes = _build_column(loaded_files, position, kind, format, conventions)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
             raise (AmbiguousDataError if error.ambiguous else DataError)(
@@ -223,10 +200,13 @@ def _build_column(
         else:
             kind = typed.infer_kind([chunk for file in loaded_files for chunk in file.text(position)], format)
     if kind == "number":
-        return _build_numeric_column(loaded_files, position, format)
+        values, notes = _parse_numbers(loaded_files, position, format)
+        if conventions.missing:
+            values = np.where(np.isin(values, conventions.missing_numbers), np.nan, values)
+        return Column(kind, values), notes
     chunks = [chunk for file in loaded_files for chunk in file.text(position)]
     if kind == "word":
-        column = typed.parse_words(chunks, format)
+        column = typed.parse_words(chunks, format, conventions.missing_numbers)
         return column, [
             (loaded_files[0], f"{marker!r} is taken as a missing value (data.format.not_missing overrides this)")
             for marker in column.missing_markers[:1]
@@ -238,14 +218,10 @@ def _build_column(
     return column, [(loaded_files[0], note)] if note else []
 
 
-def _build_numeric_column(
+def _parse_numbers(
     loaded_files: Sequence[_FileColumns], position: int, format: TableFormat
-) -> tuple[Column, list[tuple[_FileColumns, str]]]:
-    """Parse a column of numbers file by file, since each file may use a different decimal mark.
-
-    `format.decimal` is the mark that the job sets, `source.decimal` the one that the file reveals, if any, and
-    `source.default_decimal` the one that the fast parser uses.
-    """
+) -> tuple[Array, list[tuple[_FileColumns, str]]]:
+    """Parse a column of numbers file by file, since each file may use a different decimal mark."""
     chunks: list[Array] = []
     notes = []
     for file in loaded_files:
@@ -263,7 +239,7 @@ def _build_numeric_column(
         chunks.append(values)
         if note:
             notes.append((file, note))
-    return Column("number", chunks[0] if len(chunks) == 1 else np.concatenate(chunks)), notes
+    return chunks[0] if len(chunks) == 1 else np.concatenate(chunks), notes
 
 
 def _check_not_truncated(loaded_files: Sequence[_FileColumns], position: int, column: Column) -> None:

@@ -30,18 +30,17 @@ _ISO_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 class MemoryBudget:
     """Compares what a table needs with the memory that was free when its reading began."""
 
-    def __init__(self, location: str, column_count: int) -> None:
-        self._location = location
-        self._row_bytes = arrays.ROW_BYTES + VALUE_BYTES * column_count
+    def __init__(self, files: Sequence[tuple[TableSource, Sequence[int]]]) -> None:
+        """Raise `DataError` if the columns at these positions are too large, as far as that shows without parsing."""
+        first, first_positions = files[0]
+        self._location = first.location + (f" with {len(files) - 1} more files" if len(files) > 1 else "")
+        self._row_bytes = arrays.ROW_BYTES + VALUE_BYTES * len(first_positions)
         self._expected_rows = 0
         self._rows = 0
         self._text_bytes = 0
         self._free_bytes = arrays.memory_bytes()
-
-    def check_before_reading(self, files: Sequence[tuple[TableSource, Sequence[int]]]) -> None:
-        """Raise `DataError` if the columns at these positions are too large, as far as that shows without parsing."""
         text_bytes = unpacked_bytes = 0
-        if not isinstance(files[0][0], HeldRows):  # a part is small, however large its file is
+        if not isinstance(first, HeldRows):  # a part is small, however large its file is
             stored_bytes = sum(file.file.stat().st_size for file, _ in files)
             source.check_limit(self._location, stored_bytes, source.MAX_TABLE_BYTES, "bytes")
             pa.default_memory_pool().release_unused()

@@ -7,7 +7,7 @@ what was guessed. Notes quote no values, since they leave the node.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 from unicodedata import normalize
@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.readings import units_per_second
 from fog_learning.data.tables.reader.arrays import arrow_to_numpy, cast_with_nulls
 from fog_learning.data.tables.reader.digit_times import parse_digit_times
 from fog_learning.data.tables.reader.field_values import (
@@ -85,6 +86,9 @@ class DistinctTexts:
             values.append(value)
         return np.array(values, np.float64)[self.codes]
 
+    def are_booleans(self) -> bool:
+        return all(_parse_boolean(text) is not None or is_missing(text) for text in self.distinct)
+
     def first_row(self, text: str) -> int:
         return int(np.argmax(self.codes == self.distinct.index(text)))
 
@@ -106,9 +110,7 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
         time_count = sum(parse_timestamp_as(text, format.time_format) is not None for text in present)
         if 2 * time_count > len(present):
             return "time"
-    if any(text.lower() in BOOLEANS for text in present) and all(
-        _parse_boolean(text) is not None or is_missing(text) for text in DistinctTexts.from_chunks(chunks).distinct
-    ):
+    if any(text.lower() in BOOLEANS for text in present) and DistinctTexts.from_chunks(chunks).are_booleans():
         return "boolean"
     # A measurement with a unit, such as `1.5 bar`, counts as a number.
     if 2 * sum(is_number(text) or has_unit(text) for text in present) > len(present):
@@ -116,11 +118,10 @@ def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
     return "time" if 2 * sum(map(is_time, present)) > len(present) else "word"
 
 
-def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
+def parse_words(chunks: Sequence[ArrowArray], format: TableFormat, missing_numbers: Collection[float]) -> Column:
     """Return a column of words, keeping their spelling apart from Unicode normalisation (NFC).
 
-    The column has each row's index into the distinct words (-1 if missing), those words, and the texts that were taken
-    as missing. `format.not_missing` lists texts such as `NA` that the user has declared to be real values.
+    `missing_numbers` count as missing however they are spelled, since the values of a long table mix numbers and words.
     """
     texts = DistinctTexts.from_chunks(chunks)
     code_by_word: dict[str, int] = {}
@@ -128,8 +129,14 @@ def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
     missing_markers = dict.fromkeys(
         text for text in texts.distinct if is_missing_word(text) and text.lower() not in not_missing
     )
+    missing = {
+        text
+        for text in texts.distinct
+        if missing_numbers and parse_number(text.replace(",", "."), ".") in missing_numbers
+    }
+    missing.update(missing_markers)
     codes = [
-        -1 if text in missing_markers else code_by_word.setdefault(normalize("NFC", text), len(code_by_word))
+        -1 if text in missing else code_by_word.setdefault(normalize("NFC", text), len(code_by_word))
         for text in texts.distinct
     ]
     return Column(
@@ -154,49 +161,29 @@ def parse_numbers(
 ) -> tuple[Array, str]:
     """Parse one file's column of numbers, working out its decimal mark.
 
-    Args:
-        chunks: The column's texts.
-        configured_decimal: The decimal mark that the user has set, if any.
-        file_decimal: The decimal mark that the rest of the file shows, if any.
-        default_decimal: The decimal mark that the field separator suggests.
-
-    Returns:
-        The values, and a note that may be empty.
+    `configured_decimal` is the mark that the user has set, `file_decimal` the one that the rest of the file shows, and
+    `default_decimal` the one that the field separator suggests. The note that comes with the values may be empty.
     """
     texts = DistinctTexts.from_chunks(chunks)
     # This file may write the numbers 0 and 1 as booleans. Looking at a few texts first rules that out cheaply.
-    if any(text.lower() in BOOLEANS for text in texts.distinct[:8]) and all(
-        _parse_boolean(text) is not None or is_missing(text) for text in texts.distinct
-    ):
+    if any(text.lower() in BOOLEANS for text in texts.distinct[:8]) and texts.are_booleans():
         return parse_booleans(chunks), ""
     decimal_marks = {configured_decimal} if configured_decimal else detect_decimal_marks(texts.distinct)
     if len(decimal_marks) > 1:  # use the more common mark, so that values with the other one are errors
         counts = np.bincount(texts.codes)
-
-        def count_readable_rows(mark: str) -> int:
-            return sum(
-                int(count)
-                for text, count in zip(texts.distinct, counts, strict=True)
-                if parse_number(text, mark) is not None
-            )
-
-        decimal_marks = {max(".,", key=count_readable_rows)}
+        rows = {mark: counts @ [parse_number(text, mark) is not None for text in texts.distinct] for mark in ".,"}
+        decimal_marks = {max(rows, key=rows.__getitem__)}
     decimal = next(iter(decimal_marks), file_decimal)
-    if decimal is None:
-        candidates = (
-            (text, parse_number(text, "."), parse_number(text, ","))
-            for text in texts.distinct
-            if "," in text or "." in text
-        )
-        readings = [(text, point, comma) for text, point, comma in candidates if point is not None or comma is not None]
-        # A text that can be read with only one of the marks settles it.
-        decimal = next(("." if comma is None else "," for _, point, comma in readings if None in (point, comma)), None)
-        if decimal is None:
-            for text, point, comma in readings:
-                if "," in text or default_decimal == ",":
-                    remedy = "set data.format.decimal to '.' or ','"
-                    reason = f"{text[:40]!r} may be {point:g} or {comma:g}; {remedy}"
-                    raise Wrong(texts.first_row(text), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
+    if decimal is None:  # digits that are grouped twice, as in 1,000,000, show which mark it is not
+        grouped = (text for text in texts.distinct if max(text.count(","), text.count(".")) > 1 and is_number(text))
+        decimal = next(("." if "," in text else "," for text in grouped), None)
+    for text in texts.distinct if decimal is None else ():
+        if "," in text or ("." in text and default_decimal == ","):
+            point, comma = parse_number(text, "."), parse_number(text, ",")
+            if point is not None and comma is not None:
+                remedy = "set data.format.decimal to '.' or ','"
+                reason = f"{text[:40]!r} may be {point:g} or {comma:g}; {remedy}"
+                raise Wrong(texts.first_row(text), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
     mark = decimal or "."
     reason = f"is not a number; {_REMEDY}; if it means no value, list it in data.format.missing"
     values = texts.parse_all(lambda text: parse_number(text, mark), reason)
@@ -258,10 +245,9 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
     """
     finite = np.abs(values[np.isfinite(values)])
     median = float(np.median(finite)) if len(finite) else 0.0
-    for threshold, per_second, unit in ((1e17, 1e9, "nano"), (1e14, 1e6, "micro"), (1e11, 1e3, "milli")):
-        if median >= threshold:
-            return values / per_second, f"the times are read as {unit}seconds since 1970"
-    return values, ""
+    per_second = units_per_second(median)
+    unit = {1e3: "milli", 1e6: "micro", 1e9: "nano"}.get(per_second)
+    return values / per_second, f"the times are read as {unit}seconds since 1970" if unit else ""
 
 
 def _infer_day_first(texts: DistinctTexts, present: list[str], known: bool | None) -> tuple[bool | None, str]:
