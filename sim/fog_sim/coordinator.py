@@ -2,8 +2,8 @@
 
 It drives the two parts of the real coordinator that do no I/O. The `Core` holds all state and makes the decisions, and
 the `Exchange` translates between it and MQTT messages. They return effects, which are requests such as "send this" or
-"store that", and this class carries those out on the simulated network and disk. The journal, the database from which
-the core recovers after a restart, is kept in memory as the rows that SQLite would hold.
+"store that", and this class carries those out on the simulated network and disk. The journal is kept in memory as the
+rows that SQLite would hold.
 """
 
 from __future__ import annotations

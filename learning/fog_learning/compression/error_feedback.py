@@ -3,8 +3,8 @@
 An update is C(w_i − w̃ + e), where C is the codec, w_i the trained weights, w̃ the model that training began with, and
 e the residual. The new residual is whatever the codec has left out.
 
-The root, the server that aggregates the updates, says in receipts which of them it has counted. This module only keeps
-the books. It holds refs (references to tensors), and leaves the arithmetic to an op, a computation requested by name.
+The root says in receipts which updates it has counted. This module only keeps the books. It holds refs, and leaves the
+arithmetic to an op.
 """
 
 from __future__ import annotations

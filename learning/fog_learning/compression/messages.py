@@ -1,8 +1,7 @@
 """The parts that compression adds to the messages between a server and its clients.
 
-Models go to the clients as compressed changes. Updates come back compressed with error feedback, and the root (the
-server that aggregates them) says in receipts which it has counted, that is, included in the model. Their senders add
-the others back to their residuals.
+Models go to the clients as compressed changes. Updates come back compressed with error feedback, and the root says in
+receipts which it has counted, that is, included in the model. Their senders add the others back to their residuals.
 
 The structs are encoded as lists, without field names, because a compressed model may be only a few hundred bytes long.
 """

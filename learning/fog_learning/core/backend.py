@@ -58,7 +58,7 @@ class OpRunner(Protocol):
 class Backend(OpRunner, Protocol):
     """Runs one job's ops on one node, or on all nodes of a simulated fleet.
 
-    Most properties are filled in by the preflight, the check that a node makes before the job starts.
+    Most properties are filled in by the preflight.
     """
 
     @property

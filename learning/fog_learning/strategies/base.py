@@ -1,8 +1,7 @@
 """The interface for a user's own aggregation: how the server turns a round's updates into the next model.
 
-A Strategy is the server's counterpart to a Learner, the class that trains on each node. `round.config` and
-`round.extras` belong to the object that describes a round to a Learner. This module imports only numpy and the standard
-library.
+A Strategy is the server's counterpart to a Learner. `round.config` and `round.extras` belong to the object that
+describes a round to a Learner. This module imports only numpy and the standard library.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = Fal
     """Return a warning with file, line and key for each ineffective or harmful key, in the order of the file.
 
     `job` was read from `document`. `is_flat_fleet` says that all nodes are known to be of one tier (kind, such as edge)
-    at one site. The job then has no cluster heads, the tasks that aggregate a group of nodes on the way to the server.
+    at one site. The job then has no cluster heads.
     """
     raw_job = document.root
     if raw_job.keys() >= job_spec(job).keys():  # a stored job spells out all defaults, which deserve no warning

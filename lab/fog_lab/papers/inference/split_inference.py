@@ -1,9 +1,8 @@
 """Measures split inference (Neurosurgeon, Kang et al. 2017), for `fogctl paper run split-inference`.
 
-The entry node, a device that receives requests, runs a model's first blocks (groups of layers). A helper node at the
-edge or in the cloud runs the rest. Each serving option, a choice of cut point, helper and encoding, is measured over
-three kinds of network link. The experiment checks that `cut: auto` finds the best cut point, and that it adapts when
-the link changes.
+The entry node runs a model's first blocks (groups of layers). A helper node at the edge or in the cloud runs the rest.
+Each serving option, a choice of cut point, helper and encoding, is measured over three kinds of network link. The
+experiment checks that `cut: auto` finds the best cut point, and that it adapts when the link changes.
 
 In a measurement, the field `way` is the serving option. The field `taken` is the route, a text that says which blocks
 ran on which node. Fields that end in `_j` are joules.

@@ -288,7 +288,7 @@ class Observer(Machine):
         return self.round
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
-        """Record the roster, the list of the job's live tasks."""
+        """Record the roster of live tasks."""
         self.live_peer_progress = {
             peer.task: self._reported_up_to(peer.task)
             for peer in sorted(roster, key=lambda peer: peer.task)

@@ -370,7 +370,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return min(self.rounds_done + 1, self.rounds)
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
-        """Record the roster, the list of the job's live tasks."""
+        """Record the roster of live tasks."""
         self.peers = {peer.task: peer for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
         self.observer = next((peer.task for peer in roster if peer.role == "observer"), self.observer)
 

@@ -1,8 +1,8 @@
 """The state machines of the sources and segments, the members that the junction leads in vertical federated learning.
 
-A source runs its own copy of the model's first blocks of layers (its branch) on its view, the features that its node
-has of each example. The junction joins the branches' outputs, and a segment runs later blocks. A checkpoint's label is
-the number of rounds before it. After a failure the junction holds a roll call, in which all tasks go back to one label.
+A source runs its own copy of the model's first blocks of layers (its branch) on its view. The junction joins the
+branches' outputs, and a segment runs later blocks. A checkpoint's label is the number of rounds before it. After a
+failure the junction holds a roll call, in which all tasks go back to one label.
 `fog_learning.methods.vertical.junction` describes the protocol.
 
 The last argument of `RunOp` names the handles that receive outputs. Features and gradients are sent with `once`, which

@@ -4,11 +4,11 @@ The cluster's *head* opens a round by sending a Call, a request with the model, 
 which has a slot, or the head of a lower cluster, which has only a task id. The two channels here convert messages, so
 that the state machines of head and members keep working with plain Calls.
 
-Only the root, the head at the top of the tree, encodes models. Its *reference model* is the model that every node can
-rebuild from the encoded changes. A head sends each Call as a CodedClusterCall that carries the root's changes
-unaltered, and decodes its members' updates. It passes the ids of the updates up, and the root's *receipts*, which say
-which updates were counted, down. A member rebuilds the reference model and turns each CodedClusterCall back into a
-Call. If it lacks a change, it sends a catch-up request.
+Only the root encodes models. Its *reference model* is the model that every node can rebuild from the encoded changes. A
+head sends each Call as a CodedClusterCall that carries the root's changes unaltered, and decodes its members' updates.
+It passes the ids of the updates up, and the root's *receipts*, which say which updates were counted, down. A member
+rebuilds the reference model and turns each CodedClusterCall back into a Call. If it lacks a change, it sends a catch-up
+request.
 """
 
 from __future__ import annotations

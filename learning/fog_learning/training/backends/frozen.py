@@ -92,10 +92,8 @@ NO_FROZEN_BASE: Final = FrozenBase(Arrays(), ())
 
 
 def may_have_frozen_base(job: JobFile) -> bool:
-    """Return whether the job trains a user's module, by a method that can do without the frozen tensors.
-
-    The method is the job's algorithm, such as `fedavg`. Those with the flag `learners` reach the model only to
-    initialise, train and evaluate it.
+    """Return whether the job trains a user's module, by a method that can do without the frozen tensors. Those with the
+    flag `learners` reach the model only to initialise, train and evaluate it.
     """
     return (
         is_custom_model(job.model)

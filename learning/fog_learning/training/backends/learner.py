@@ -1,4 +1,4 @@
-"""Runs a job on one node when the training code is a Learner, a class that the user wrote (ADR 52).
+"""Runs a job on one node when the training code is a Learner (ADR 52).
 
 For `train` and the evaluations, this backend calls the Learner in a separate process. All other ops run here, with
 numpy. There is one Learner for each slot.

@@ -1,7 +1,7 @@
 """The worker's side of a custom Strategy: the user's aggregation code, which runs in a separate process (ADR 52).
 
 Only the job's root calls it. `with_strategy` wraps the worker's backend, which runs the ops, so that the aggregating
-ops get the Strategy. It also adds the Strategy to the preflight, the checks that a node makes before the job starts.
+ops get the Strategy. It also adds the Strategy to the preflight.
 """
 
 from __future__ import annotations

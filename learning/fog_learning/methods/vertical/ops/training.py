@@ -1,10 +1,10 @@
 """The ops of vertical federated learning, in which several sources see the same examples.
 
-A source is a node with some features (its view) of each example. It has its own copy of the model's first blocks of
-layers, called its branch. The branches' outputs are joined, by concatenation or by a junction layer, a linear layer
-with one group of columns for each source. The remaining blocks are shared, in one or more segments. Each node does its
-part of the forward and backward pass and takes one optimiser step on its parameters, which together is one step of the
-full network. Only a codec in the job's setting `method.wire` loses precision.
+Each source has its own copy of the model's first blocks of layers, called its branch. The branches' outputs are joined,
+by concatenation or by a junction layer, a linear layer with one group of columns for each source. The remaining blocks
+are shared, in one or more segments. Each node does its part of the forward and backward pass and takes one optimiser
+step on its parameters, which together is one step of the full network. Only a codec in the job's setting `method.wire`
+loses precision.
 
 An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
 Among those names, `rows` holds the ids and labels of examples, `held` means held out, and `opt` is the optimiser state.
