@@ -264,7 +264,7 @@ def recordings(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
             name="day", source="pump", kind="sensor", usable=usable, quantities=("flow", "heat"), recordings=states
         )
         report = RecordingReport(nodes=(NodeRecordings(node="pi-1", datasets=(dataset,) if states else ()),))
-        monkeypatch.setattr("fogctl.commands.recordings._ask", lambda *_: report)
+        monkeypatch.setattr("fogctl.commands.recordings.ask_recorders", lambda *_: report)
 
     running = RecordingState(number=1, state="recording", duration_s=86_400, left_s=86_390, count=20, size_bytes=1000)
     answer_with(replace(running, reason=f"{ENDS_EARLY}, after about 11 hours"))
