@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from fog_learning.training.metrics import class_counts as class_counts
     from fog_learning.training.torch_learner.learner import TorchLearner as TorchLearner
     from foglearn.alarms import Alarms as Alarms
+    from foglearn.answers.stream import Answers as Answers
+    from foglearn.answers.stream import predict as predict
     from foglearn.bundled_files import write_examples as write_examples
     from foglearn.connection import Fleet as Fleet
     from foglearn.connection import connect as connect
@@ -95,6 +97,7 @@ _NAMES_BY_MODULE: Final = {
     "fog_learning.training.local_loop": ("SupervisedLearner",),
     "fog_learning.training.torch_learner.learner": ("TorchLearner",),
     "foglearn.alarms": ("Alarms",),
+    "foglearn.answers.stream": ("Answers", "predict"),
     "foglearn.bundled_files": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),
     "foglearn.jobs": ("Job",),

@@ -46,6 +46,7 @@ from foglearn.registry import Registry
 from foglearn.settings import load_settings
 
 if TYPE_CHECKING:
+    from foglearn.answers.stream import Answers
     from foglearn.prediction import Prediction
     from foglearn.sweeps import SweepRun
 
@@ -523,22 +524,26 @@ class Fleet:
         if find_spec("numpy") is None:
             raise ConfigError("infer needs numpy: pip install numpy")
         from foglearn.inference import InferenceClient
-        from foglearn.prediction import input_arrays, names_its_columns, predict
+        from foglearn.prediction import Asker, input_arrays, names_its_columns
 
         timeout = convert(timeout, _Seconds, key="timeout")
-        inference_client = InferenceClient(self._client, model, node=node)
-        scales_per_node = inference_client.signature.own_scale
-        if scales_per_node and not node:
-            raise ConfigError(
-                f"{model} scales its inputs differently on each node (data.scale: per_node); "
-                "pass node= to name the node that these samples come from"
-            )
-        arrays = input_arrays(rows, inference_client.signature)
-        by_name = names_its_columns(rows, inference_client.signature)
-        prediction = predict(inference_client, arrays, id="", deadline_s=timeout, by_name=by_name)
+        served = InferenceClient.for_samples(self._client, model, node)
+        arrays, by_name = input_arrays(rows, served.signature), names_its_columns(rows, served.signature)
+        prediction = Asker(served, deadline_s=timeout).predict(arrays, by_name)
         for text in prediction.warnings:
             warnings.warn(f"{model}: {text}", stacklevel=2)
         return prediction
+
+    def predict(self, model: str, *files: str | Path, node: str = "", timeout: float = 10.0) -> Answers:
+        """Send the samples in files to a served model, as `fogctl infer` does.
+
+        The arguments and errors are those of `infer`, and the files and answers those of `foglearn.predict`.
+        """
+        from foglearn.answers.stream import AnswerOptions, Answers
+        from foglearn.inference import InferenceClient
+
+        options = AnswerOptions(deadline_s=convert(timeout, _Seconds, key="timeout"))
+        return Answers(InferenceClient.for_samples(self._client, model, node), [*map(str, files)], options)
 
 
 def connect(

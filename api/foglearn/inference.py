@@ -1,9 +1,8 @@
 """Sends a user's inference requests through the MQTT broker to the nodes that serve a model.
 
-The coordinator only supplies the route, which lists those nodes (the targets) and the model's signature (its inputs and
-outputs). Requests and answers do not pass through it. They travel in frames, single MQTT payloads that an `Endpoint`
-acknowledges, resends and reassembles. If the serving job is sealed, that is, encrypted end to end, the route also has
-the key for the frames, encrypted for this user.
+The coordinator only supplies the route, which lists those nodes (the targets) and the model's signature. Requests and
+answers do not pass through it. They travel in frames, which an `Endpoint` acknowledges, resends and reassembles. If the
+serving job is sealed, the route also has the key for the frames, encrypted for this user.
 """
 
 from __future__ import annotations
@@ -85,6 +84,8 @@ class InferenceClient:
     each pass over the nodes. The last route is kept, so requests still work while the coordinator is down.
     """
 
+    request_bytes: Final = 1 << 19
+
     def __init__(self, client: Client, model: str, version: int = 0, node: str = "") -> None:
         """Fetch the route, and wait up to the client's timeout for a node to be ready.
 
@@ -121,6 +122,17 @@ class InferenceClient:
         self._version = route.version if names_a_version else 0
         if self._version:  # ask by number from now on, because a tag may move to another version
             self._route_request = OpenInference(f"{route.model}:{route.version}", node)
+
+    @classmethod
+    def for_samples(cls, client: Client, model: str, node: str) -> InferenceClient:
+        """Do the same as the constructor, and raise ConfigError if the answers would depend on a node not named."""
+        served = cls(client, model, node=node)
+        if served.signature.own_scale and not node:
+            raise ConfigError(
+                f"{model} scales its inputs differently on each node (data.scale: per_node); "
+                "pass --node, in Python node=, to name the node that these samples come from"
+            )
+        return served
 
     @property
     def signature(self) -> Signature:

@@ -33,8 +33,8 @@ def listening(listener: Listener) -> Iterator[None]:
 
 
 @contextmanager
-def long_work(title: str, unit: Unit) -> Iterator[Callable[[float, float], None]]:
-    """Yield the function with which the work inside the block reports how much is done, and of how much."""
+def long_work(title: str, unit: Unit) -> Iterator[Callable[..., None]]:
+    """Yield the function with which the work inside the block reports how much is `done`, and of which `total`."""
     listener = _listener.get()
     try:
         yield lambda done, total: listener(Progress(title, done, total, unit))

@@ -1,7 +1,4 @@
-"""Encodes image files, audio recordings and texts as inference requests to a served model, on the client's side.
-
-The model's `Signature` describes its inputs, and says whether it takes such media in place of a numeric tensor.
-"""
+"""Encodes image files, audio recordings and texts as inference requests to a served model, on the client's side."""
 
 from __future__ import annotations
 

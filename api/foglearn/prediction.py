@@ -1,15 +1,15 @@
 """Converts a caller's samples into requests to a served model, and joins the answers into a `Prediction`.
 
-A row is one sample. The model's `Signature` describes its inputs and outputs. Its `features` are the column names of a
-model that takes a table, and `batches` says that rows are independent, so that one request may have several. Large
-inputs are split over several requests. This module runs on the client, and needs numpy but not torch.
+Large inputs are split over several requests. This module runs on the client, and needs numpy but not torch.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import prod
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -43,7 +43,8 @@ from foglearn.media import Encoding, media_array, media_requests
 
 MAX_REQUEST_BYTES: Final = 1 << 19
 MAX_REQUEST_ROWS: Final = 256
-"""More rows are sent in several requests."""
+MIN_ROW_BYTES: Final = MAX_REQUEST_BYTES // MAX_REQUEST_ROWS
+"""A row counts as at least so large, which bounds the rows of a request."""
 
 
 class _Route(Protocol):
@@ -54,7 +55,11 @@ class _Route(Protocol):
 
 
 class ServedModel(Protocol):
-    """The interface that `predict` needs of a served model. `InferenceClient` implements it."""
+    """A model that answers requests: an `InferenceClient` on the fleet, or a `LocalModel` on this machine."""
+
+    @property
+    def request_bytes(self) -> int:
+        """The size that a request should not exceed."""
 
     @property
     def route(self) -> _Route: ...
@@ -266,74 +271,86 @@ def _string_array(argument_name: str, value: Any) -> Array:
     return x
 
 
-def predict(
-    model: ServedModel,
-    arrays: list[Array],
-    id: str,
-    deadline_s: float,
-    version: int = 0,
-    by_name: bool = True,
-    on_rows: Callable[[int], None] = lambda answered_rows: None,
-) -> Prediction:
-    """Send the input arrays to the model in as many requests as necessary, and join the answers.
+class Asker:
+    """Asks a model about batches of samples, in as many requests as they need.
 
-    `deadline_s` applies to each request. If `version` is 0, the version that answers the first request is used for all.
-    `by_name` says that the arrays were made of named columns, so that their order is beyond doubt. `on_rows` gets the
-    number of rows that are answered so far. Raises the errors of `InferenceClient.infer`.
+    The version that answers the first request answers all, also during a rollout. `deadline_s` is for each request.
     """
-    replies: list[tuple[str, InferAnswer]] = []
-    warnings: list[InputWarning] = []
-    photos: list[list[Box]] = []
-    sent_rows = 0
-    expected_signature = model.signature_of(version) if version else model.signature
-    if expected_signature.needs_names and not by_name:
-        raise ConfigError(unnamed_values_problem(expected_signature.features))
-    is_media = expected_signature.takes_media and arrays[0].dtype == object
-    # Each request is an iterator over its possible encodings. Only media (texts, or image or sound files) can have a
-    # second one, as a fallback.
-    if is_media:
-        requests = media_requests(arrays[0], expected_signature)
-    else:
-        requests = (iter([Encoding(inputs)]) for inputs in _split_into_requests(arrays, expected_signature))
-    for index, encodings in enumerate(requests):
-        inputs, framings, pieces = next(encodings)
-        request_id = f"{id}-{index}" if id and index else id
-        try:
-            node, answer = model.infer(inputs, request_id, deadline_s, version)
-        except ConfigError:
-            if (fallback := next(encodings, None)) is None:
-                raise
-            inputs, framings, pieces = fallback
-            node, answer = model.infer(inputs, request_id, deadline_s, version)
+
+    def __init__(self, model: ServedModel, id: str = "", deadline_s: float = 0.0, version: int = 0) -> None:
+        self._model, self._id, self._deadline_s, self._version = model, id, deadline_s, version
+        self._requests = self._rows = 0
+        self._first_id = ""
+        self._nodes: set[str] = set()
+        self._warnings: list[InputWarning] = []
+
+    def predict(
+        self, arrays: list[Array], by_name: bool = True, on_rows: Callable[[int], None] = lambda answered_rows: None
+    ) -> Prediction:
+        """Return the outputs for one array for each input, with the nodes and warnings of all batches so far.
+
+        `by_name` says that the arrays were made of named columns, so that their order is beyond doubt. `on_rows` gets
+        the number of rows that are answered so far. Raises the errors of `InferenceClient.infer`.
+        """
+        model = self._model
+        replies: list[tuple[str, InferAnswer]] = []
+        photos: list[list[Box]] = []
+        expected = model.signature_of(self._version) if self._version else model.signature
+        if expected.needs_names and not by_name:
+            raise ConfigError(unnamed_values_problem(expected.features))
+        is_media = expected.takes_media and arrays[0].dtype == object
+        # Each request is an iterator over its possible encodings. Only media can have a second one, as a fallback.
         if is_media:
-            actual_signature = model.signature_of(answer.version)
-            if _preprocessing(actual_signature) != _preprocessing(expected_signature) and actual_signature.takes_files:
-                # Start again, because the files may have been decoded with another version's preprocessing.
-                new_id = f"{id}-v{answer.version}" if id else id
-                return predict(model, arrays, new_id, deadline_s, answer.version, on_rows=on_rows)
-            if actual_signature.detector:
-                photos += _checked_boxes(node, answer, actual_signature, inputs[0], framings)
+            requests = media_requests(arrays[0], expected)
+        else:
+            requests = (iter([Encoding(inputs)]) for inputs in _requests(arrays, expected, model.request_bytes))
+        for encodings in requests:
+            inputs, framings, pieces = next(encodings)
+            id = f"{self._id}-{self._requests}" if self._id and self._requests else self._id
+            self._requests += 1
+            try:
+                node, answer = model.infer(inputs, id, self._deadline_s, self._version)
+            except ConfigError:
+                if (fallback := next(encodings, None)) is None:
+                    raise
+                inputs, framings, pieces = fallback
+                node, answer = model.infer(inputs, id, self._deadline_s, self._version)
+            self._version = answer.version
+            signature = model.signature_of(answer.version)
+            if is_media and signature.takes_files and _preprocessing(signature) != _preprocessing(expected):
+                # The files may have been decoded for another version than the one that a rollout chose.
+                return self.predict(arrays, on_rows=on_rows)
+            if is_media and signature.detector:
+                photos += _checked_boxes(node, answer, signature, inputs[0], framings)
             elif framings:
-                placed = with_boxes_in_photos(actual_signature, answer.outputs, [framing.seen for framing in framings])
+                placed = with_boxes_in_photos(signature, answer.outputs, [framing.seen for framing in framings])
                 answer = replace(answer, outputs=placed)
             elif sum(pieces) > len(pieces):
-                _join_outputs([(node, answer)], actual_signature)  # checks the answer
-                answer = replace(answer, outputs=join_pieces(actual_signature, answer.outputs, pieces))
-        replies.append((node, answer))
-        warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
-        sent_rows += len(pieces) or (inputs[0].shape[0] if inputs[0].shape else 1)
-        on_rows(sent_rows)
-        _, first_answer = replies[0]
-        version = first_answer.version  # during a rollout, too, one version answers for all rows
-    signature = model.signature_of(version)
-    nodes = tuple(sorted({node for node, _ in replies}))
-    outputs = box_outputs(photos) if photos else _join_outputs(replies, signature)
-    classes = signature.detector.classes if photos and signature.detector else signature.classes
-    _, first_answer = replies[0]
-    texts = tuple(warning_texts(warnings))
-    return Prediction(
-        outputs, tuple(classes), model.route.model, version, nodes, first_answer.id, signature, texts, photos or None
-    )
+                _join_outputs([(node, answer)], signature)  # checks the answer
+                answer = replace(answer, outputs=join_pieces(signature, answer.outputs, pieces))
+            replies.append((node, answer))
+            self._nodes.add(node)
+            self._first_id = self._first_id or answer.id
+            self._warnings += [replace(each, first_row=self._rows + each.first_row) for each in answer.warnings or ()]
+            self._rows += len(pieces) or (inputs[0].shape[0] if inputs[0].shape else 1)
+            on_rows(self._rows)
+        return Prediction(
+            box_outputs(photos) if photos else _join_outputs(replies, signature),
+            tuple(signature.detector.classes if photos and signature.detector else signature.classes),
+            model.route.model,
+            self._version,
+            tuple(sorted(self._nodes)),
+            self._first_id,
+            signature,
+            tuple(warning_texts(self._warnings)),
+            photos or None,
+        )
+
+
+def above_score(prediction: Prediction, min_score: float) -> Prediction:
+    """Leave out the boxes with a lower score."""
+    photos = [[box for box in boxes if box.score >= min_score] for boxes in prediction.boxes or ()]
+    return dataclasses.replace(prediction, boxes=photos, outputs=box_outputs(photos))
 
 
 def _preprocessing(signature: Signature) -> tuple[object, object]:
@@ -383,13 +400,13 @@ def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
     return values
 
 
-def _split_into_requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
+def _requests(arrays: list[Array], signature: Signature, request_bytes: int) -> Iterator[list[InferTensor]]:
     parts = [arrays]
     if signature.batches or (signature.takes_single_rows and len({len(x) for x in arrays}) == 1):
         step = 1
         if signature.batches:
-            row_bytes = sum(x[:1].nbytes for x in arrays)
-            step = max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // row_bytes))
+            output_bytes = sum(8 * prod(spec.concrete_shape(1, 1)) for spec in signature.outputs)
+            step = max(1, request_bytes // max(MIN_ROW_BYTES, output_bytes, sum(x[:1].nbytes for x in arrays)))
         parts = [[x[start : start + step] for x in arrays] for start in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]

@@ -32,14 +32,13 @@ from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_learning.data.images.pixels import fit_image
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.models.pretrained.base_file import base_cache
-from fog_learning.serving.results.result_file import read_sums_card
 from fog_learning.sums.baseline.photos.fitter import PhotoFitter
 from fog_learning.sums.baseline.photos.outputs import patches_of
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, PeriodRecording
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
-from fogctl.prediction.local_model import LocalModel, load_numpy_model
+from foglearn.answers.local_model import LocalModel, open_model
 from foglearn.choosing.examples import PHOTO_BASE
-from foglearn.prediction import Prediction, predict
+from foglearn.prediction import Asker, Prediction
 from foglearn.pretrained import with_pretrained_base
 from foglearn.training import choose_local_job
 
@@ -66,14 +65,11 @@ def train(folder: Path, changes: dict[str, Any] | None = None, nodes: int = 0, s
     if show:
         _show(f"{run.result().report}")
     with tempfile.TemporaryDirectory() as scratch:
-        file = run.result().save(scratch)
-        card = read_sums_card(file)
-        assert card is not None
-        return load_numpy_model(file, card)
+        return open_model(run.result().save(scratch))
 
 
 def ask(model: LocalModel, files: Iterable[Path]) -> Prediction:
-    return predict(model, [np.array([file.read_bytes() for file in files], object)], "", 0)
+    return Asker(model).predict([np.array([file.read_bytes() for file in files], object)])
 
 
 def judge(title: str, model: LocalModel | None, folder: Path) -> Array:

@@ -28,9 +28,8 @@ from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.messages import Answer
 from fog_common.errors import FogError
 from fog_learning.serving.inference.baseline_answers import Deadband
-from fog_learning.serving.results.result_file import read_sums_card
-from fogctl.prediction.local_model import load_numpy_model
-from fogctl.prediction.served_answers import served_answers
+from foglearn.answers.local_model import open_model
+from foglearn.answers.stream import Answers
 from foglearn.log_replay.series_replay import runs_of
 
 Array = np.ndarray[Any, Any]
@@ -59,9 +58,9 @@ def product(model_name: str, normal: pd.DataFrame, later: pd.DataFrame) -> pd.Da
         later.to_parquet(f"{folder}/later.parquet", index=False)
         changes = {"model.name": model_name} if model_name else {}
         file = foglearn.train(f"{folder}/normal.parquet", task="anomalies", changes=changes).result().save(folder)
-        card = read_sums_card(file)
+        card = (model := open_model(file)).card
         assert card and card.threshold
-        answers = served_answers(load_numpy_model(file, card), [f"{folder}/later.parquet"], "", 0.0)["answers"]
+        answers = [*Answers(model, [f"{folder}/later.parquet"])]
     deadband = Deadband()
     for answer in answers:
         answer["machine"], answer["time"] = answer["row"].removesuffix("Z").split()

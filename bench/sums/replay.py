@@ -40,7 +40,7 @@ from fog_learning.training.backends.baseline.readings import BaselineBackend
 from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 
 
 class TableFeed:
@@ -204,7 +204,7 @@ class Replay(TableFeed):
         content = bytes(weights.encode(result_metadata(job_card("m", backend.job, 1, self._inputs))))
         self._file.write_bytes(content)
         self.baselines = read_baselines("m", content, self._inputs)
-        self.model, self.version = LocalModel("m", export_source(content)), self.version + 1
+        self.model, self.version = LocalModel.of_export("m", export_source(content)), self.version + 1
 
     def _change(self, machine: str, **fields: Any) -> MachineSettings:
         self._settings[machine] = replace(

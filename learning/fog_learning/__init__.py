@@ -72,7 +72,6 @@ def load(
     )
 
     supplied = SuppliedDetails(str(trained_on), scale, model)
-    # The model card is the description of the model in the file's metadata.
     if (card := read_learner_card(Path(path), supplied)) is not None:
         from fog_learning.serving.results.learner import load_learner
 
@@ -81,11 +80,12 @@ def load(
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
     weight_files = {name: str(file) for name, file in (weights or {}).items()}
     if (card := read_detector_card(Path(path), supplied)) is not None:
-        from fog_learning.serving.loaded_detector import load_detector
+        from fog_learning.serving.loaded_detector import LoadedDetector
+        from fog_learning.serving.local_session import open_built_in
 
         if node:
             raise ConfigError(f"{path} is a detector, which is the same for all nodes; leave out `node`")
-        return load_detector(Path(path), card, weight_files)
+        return LoadedDetector(open_built_in(path, Path(path).read_bytes(), card, weight_files))
     from fog_learning.serving.results import loaded
 
     loaded_model = loaded.load(path, node, allow_models, supplied, weight_files)

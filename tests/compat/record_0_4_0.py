@@ -51,8 +51,8 @@ from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 from fog_learning.training.backends.onnx_front import OnnxFrontBackend
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import LocalModel
 from foglearn import connection
+from foglearn.answers.local_model import LocalModel
 from foglearn.demo.plant import ALARM_TOPIC, Plant, Pump
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.local_fleet import LocalFleet
@@ -253,7 +253,9 @@ def registry_of(folder):
 def served_model(version, files):
     """Return the export that the registry holds."""
     export = version.exports["float32"]
-    return LocalModel(version.name, ExportFiles(export, {export.whole.digest: load_file(files, export.whole)}))
+    return LocalModel.of_export(
+        version.name, ExportFiles(export, {export.whole.digest: load_file(files, export.whole)})
+    )
 
 
 def answers_to(model, folder):

@@ -33,8 +33,9 @@ from fog_agent.worker.events.disk_queue import DiskQueue
 from fog_agent.worker.monitor.drift_references import DriftMonitor
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.export.source import export_source
-from fogctl.prediction.local_model import LocalModel
-from foglearn.prediction import input_arrays, predict
+from foglearn.answers.local_model import LocalModel
+from foglearn.prediction import input_arrays
+from support.answers import predict
 from support.recordings import lost_fields
 
 REMOVED_FIELDS = {
@@ -121,8 +122,8 @@ def test_a_recorded_result_answers_as_its_release_did_whether_loaded_or_served(s
         inputs, outputs = recorded["inputs"].astype(np.float32), recorded["outputs"]
     expected = pytest.approx(outputs, abs=1e-3 * np.abs(outputs).max())
     assert foglearn.load(file)(torch.tensor(inputs)).detach().numpy() == expected
-    served = LocalModel(name, export_source(file.read_bytes()))
-    assert predict(served, input_arrays(inputs, served.signature), "", 0.0).output == expected
+    served = LocalModel.of_export(name, export_source(file.read_bytes()))
+    assert predict(served, input_arrays(inputs, served.signature)).output == expected
 
 
 def test_a_recorded_detector_finds_the_boxes_that_its_release_found(stored):

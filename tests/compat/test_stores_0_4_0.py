@@ -53,7 +53,7 @@ from fog_learning.sums.baseline.teaching.stored_inputs import unpack_inputs
 from fog_learning.training.backends.baseline.photo_refit import PhotoRefitBackend
 from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from support.operated import OperatedFleet
 from support.recordings import lost_fields
 from support.sensors import FakeSensor
@@ -162,7 +162,7 @@ def test_each_version_answers_as_its_release_did_whether_served_or_exported_anew
     assert versions.keys() == recorded.keys()
     assert [each[field] for each in recorded[newest(versions, name).ref]] == expected
     for version in (versions[f"{name}:1"], newest(versions, name)):
-        anew = LocalModel(name, export_source(load_file(files, version.source), version.card, store=files))
+        anew = LocalModel.of_export(name, export_source(load_file(files, version.source), version.card, store=files))
         for model in (served_model(version, files), anew):
             answers = answers_to(model, stored / "examples")
             assert lost_fields(rounded(recorded[version.ref]), json.loads(json.dumps(answers))) == []

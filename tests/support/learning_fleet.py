@@ -33,7 +33,7 @@ from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_sim.coordinator import USER
 from fog_sim.costs import model_costs
 from fog_testkit.standins.opening import standin_backend
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from support.fed_fleet import equip, live_source, report_sources
 from support.serving import ServingWorld
 from support.watched_fleet import WatchedWorld, WatchingNode
@@ -158,7 +158,7 @@ class LearningWorld(WatchedWorld):
     def model(self, number):
         if number not in self._models:
             version = self.coordinator.core.models.get("m", number)
-            self._models[number] = LocalModel(
+            self._models[number] = LocalModel.of_export(
                 "m", export_source(load_file(self.coordinator.files, version.source), version.card)
             )
         return self._models[number]

@@ -10,14 +10,12 @@ from fog_coordinator.registry.baseline_report import baseline_report
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import job_card, result_metadata
 from fog_learning.data.scaling import derive_model_inputs
-from fog_learning.job.table_format import TableFormat
 from fog_learning.models.baseline import read_baselines
 from fog_learning.serving.export.source import export_source
 from fog_learning.training.backends.baseline.readings import BaselineBackend
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import LocalModel
-from fogctl.prediction.log_answers import log_answers
-from fogctl.prediction.log_options import LogOptions
+from foglearn.answers.local_model import LocalModel
+from support.answers import answers_of
 from support.sensors import START
 
 JOB = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "baseline"}}
@@ -79,7 +77,7 @@ class Trained:
         self.baselines = read_baselines("m", self.content, self.inputs)
         self.report = baseline_report(self.baselines, self.inputs.features, 2)
         self.export = export_source(self.content)
-        self.model = LocalModel("m", self.export)
+        self.model = LocalModel.of_export("m", self.export)
 
     def _round(self, weights, number):
         total, self.updates = {}, []
@@ -97,7 +95,7 @@ class Trained:
 
     def replay(self, table, machine=""):
         table.to_csv(file := self.folder / "later.csv", index=False)
-        return log_answers(self.model, [file], TableFormat(), LogOptions(machine), None, "", 0.0)
+        return answers_of(self.model, file, machine=machine)
 
     def alarm_rows(self, table, machine=""):
         """Return the row at which each alarm begins."""

@@ -15,7 +15,7 @@ from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.media import ImageInput
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.pushed import check_pushed_file
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 
 CLASSES = ("red", "green")
 RED, GREEN = (90, 30, 130, 70), (140, 60, 170, 100)
@@ -81,7 +81,7 @@ def spot_files(image=PADDED, batch="N", classes=CLASSES):
 
 
 def spot_model(image=PADDED, batch="N", classes=CLASSES):
-    return LocalModel("spots", spot_files(image, batch, classes))
+    return LocalModel.of_export("spots", spot_files(image, batch, classes))
 
 
 def write_spot_file(path, classes=CLASSES, **keys):

@@ -8,10 +8,8 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.errors import ConfigError
-from fogctl.commands.predict import FormatOption
-from fogctl.prediction.box_options import BoxOptions, CsvOption, DrawOption, MinScoreOption
+from fogctl.commands.predict import CsvOption, DrawOption, FormatOption, MinScoreOption, refuse_csv_with_json
 from fogctl.session import Session
-from fogctl.show.answers import print_answers
 
 MAX_ID_LENGTH: Final = 100
 
@@ -65,15 +63,16 @@ def infer(
         raise ConfigError(f"--id: expected at most {MAX_ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
-    from fogctl.prediction.served_answers import query_served_model
-    from fogctl.prediction.video_source import refuse_videos
+    from fogctl.show.answers import print_answers
+    from foglearn.answers.files import parse_table_format
+    from foglearn.answers.stream import AnswerOptions, Answers
+    from foglearn.answers.video_source import refuse_videos
+    from foglearn.inference import InferenceClient
 
     refuse_videos(files)
-    box_options = BoxOptions(draw, min_score, csv)
-    box_options.check_output(session.out.json)
+    refuse_csv_with_json(session, csv)
+    options = AnswerOptions(
+        parse_table_format(format or ()), min_score=min_score, draw=draw, id=id, deadline_s=deadline or session.timeout
+    )
     with session.client() as client:
-        predictions = query_served_model(
-            client, model, files, node, id, deadline or session.timeout, format or (), box_options
-        )
-    answered_by = f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}"
-    print_answers(session.out, predictions, csv, [answered_by])
+        print_answers(session.out, Answers(InferenceClient.for_samples(client, model, node), files, options), csv)

@@ -1,21 +1,12 @@
-"""Formats the answers of the model `baseline`, and the alarms of a log."""
+"""Formats the alarms of a log."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from fog_common.wire.text import duration_words, format_list, printable
-from fog_learning.serving.inference.baseline_answers import cause_text
-from fogctl.show.output import format_full_table, format_score
-
-
-def explained_answer_lines(answers: Sequence[dict[str, Any]]) -> list[str]:
-    cells = [
-        (each["row"], each["answer"], format_score(each["score"]), _causes_text(each["causes"][: each["anomaly"]]))
-        for each in answers
-    ]
-    return format_full_table(("row", "answer", "score", "cause"), cells) if cells else []
+from fogctl.show.answer_csv import causes_text
+from fogctl.show.output import format_full_table
 
 
 def alarm_lines(predictions: dict[str, Any]) -> list[str]:
@@ -24,7 +15,7 @@ def alarm_lines(predictions: dict[str, Any]) -> list[str]:
     alarms, faults = predictions["alarms"], predictions["faults"]
     lines = ["", {0: "No alarm.", 1: "1 alarm:"}.get(len(alarms), f"{len(alarms)} alarms:")]
     if alarms:
-        cells = [(_start(each), _length(each), _peak(each["peak"]), _causes_text(each["causes"])) for each in alarms]
+        cells = [(_start(each), _length(each), _peak(each["peak"]), causes_text(each["causes"])) for each in alarms]
         lines += format_full_table(("start", "length", "peak", "cause"), cells)
     if faults is not None:
         missed = [_start(fault) for fault in faults if not fault["caught"]]
@@ -51,7 +42,3 @@ def _length(alarm: dict[str, Any]) -> str:
 
 def _peak(ratio: float) -> str:
     return f"{float(f'{ratio:.2g}'):g} x"
-
-
-def _causes_text(causes: Sequence[dict[str, Any]]) -> str:
-    return printable("; ".join(map(cause_text, causes[:2])))

@@ -1,69 +1,155 @@
-"""Formats the predictions of `fogctl predict` and `fogctl infer` as tables for the terminal.
+"""Prints the answers of `fogctl predict` and `fogctl infer` as tables for the terminal, or as JSON.
 
-Each input row has an answer, which is the predicted class or value. If the answers would not show everything, as for a
-model with several output tensors, the outputs are listed by name.
+If the answers would not show everything, as for a model with several output tensors, the outputs are listed by name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final
+import json
+import sys
+import tempfile
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from itertools import chain
+from math import prod
+from shutil import copyfileobj
+from typing import TYPE_CHECKING, Any, Final
 
+from fog_common.cli import json_envelope
 from fog_common.wire.data.anomalies import STANDARD_OUTPUTS
 from fog_common.wire.data.baselines import MACHINE_OUTPUT
 from fog_common.wire.text import printable
-from fogctl.show.boxes import box_csv, box_lines
-from fogctl.show.output import Output, align_columns, format_full_table, format_number, format_score
+from fogctl.show.alarms import alarm_lines
+from fogctl.show.answer_csv import BOX_COLUMNS, alarm_columns, answer_columns, box_cells, causes_text, print_csv
+from fogctl.show.answer_table import LongTable, Row
+from fogctl.show.output import Output, align_columns, format_number, format_score, write_line
 from fogctl.show.tensors import is_shortened, shape_of, value_lines
+from fogctl.stopping import interrupt_on_signals
+from foglearn.answers.scoring import NO_OBJECTS, Answer, counts_text
+from foglearn.answers.stream import Answers
+
+if TYPE_CHECKING:
+    from fogctl.show.mistakes import Mistakes
 
 MAX_ANSWER_VALUES: Final = 100
 """An answer with more values than this is summarised in the table of outputs."""
+_ANSWERS_KEY: Final = '"answers": ['
 
 
-def print_answers(out: Output, predictions: dict[str, Any], as_csv: bool, footer: Sequence[str] = ()) -> None:
-    """Print the notes, and the predictions as a table, CSV or JSON. Only the table gets the `footer`."""
-    for note in predictions["notes"]:
-        out.note(note)
-    if as_csv:
-        out.result(predictions, box_csv(predictions["answers"]), wrap=False)
+def print_answers(out: Output, answers: Answers, as_csv: bool = False) -> None:
+    """Print the answers as a table, CSV or JSON, and the notes. CSV has the alarms if there are no answers."""
+    if out.json:
+        answers.keeps_outputs = True
+        print_json(answers.batches, lambda: answers.report() | {"outputs": answers.outputs()})
+        return
+    lines: Iterable[str] = ()
+    if not as_csv:
+        lines = answer_lines(answers)
+    elif answers.options.alarms_only:
+        print_csv([alarm_columns(answers.report()["alarms"])])
     else:
-        out.result(predictions, [] if out.json else [*answer_lines(predictions), *footer])
+        print_csv(map(answer_columns, answers.batches))
+    for note in answers.report()["notes"]:
+        out.note(note)
+    out.result(None, lines)
 
 
-def answer_lines(predictions: dict[str, Any]) -> list[Any]:
-    """Format predictions in the form that `fogctl.prediction.request_rows.row_answers` returns.
+@contextmanager
+def until_stopped() -> Iterator[None]:
+    with suppress(KeyboardInterrupt), interrupt_on_signals():
+        yield
 
-    A classifier's predictions have the key `accuracy`, and an anomaly detector's have `anomalies`. `labelled` counts
-    the rows whose true answer is known. `column_order` is the order that was assumed for input values without names.
-    An object detector's predictions have `counts`.
-    """
-    if "counts" in predictions:
-        return box_lines(predictions)
-    footer_lines = [
-        f"{name} {format_number(predictions[name])} on {predictions['labelled']} {unit}"
-        for name, unit in (("accuracy", "samples"), ("rmse", "samples"), ("label_accuracy", "labels"))
-        if predictions.get(name) is not None
-    ]
-    if "anomalies" in predictions:
-        footer_lines.append(f"{predictions['anomalies']} of {predictions['rows']} samples are anomalies")
-    if order := predictions["column_order"]:
-        footer_lines.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
-    if "alarms" in predictions or any("causes" in answer for answer in predictions["answers"][:1]):
-        from fogctl.show.alarms import alarm_lines, explained_answer_lines
 
-        return [*explained_answer_lines(predictions["answers"]), *footer_lines, *alarm_lines(predictions)]
-    score_columns: tuple[str, ...] = ()
-    if "accuracy" in predictions:
-        score_columns = ("probability",)
-    elif "anomalies" in predictions:
-        has_boxes = any("box" in answer for answer in predictions["answers"])
-        score_columns = ("score", "where") if has_boxes else ("score",)
-    if not _needs_output_table(predictions):
-        return [*_answer_table(predictions, score_columns), *footer_lines]
-    class_table = _answer_table(predictions, score_columns) if score_columns else []
-    if class_table and class_table[-1]:
-        class_table.append("")
-    return [*class_table, *_output_lines(predictions), *footer_lines]
+def print_json(
+    batches: Iterable[Sequence[Answer]], rest: Callable[[], dict[str, Any]], is_stoppable: bool = False
+) -> None:
+    """Print the envelope with the `rest` of the data. The answers wait in a temporary file until that is known."""
+    with tempfile.TemporaryFile("w+") as spool:
+        with until_stopped() if is_stoppable else nullcontext():
+            for index, batch in enumerate(batches):
+                try:
+                    text = json.dumps(batch, allow_nan=False)
+                except ValueError:  # `json_value` is too slow for all
+                    text = json.dumps(json_envelope.json_value(batch))
+                spool.write(", " * bool(index) + text[1:-1])
+        head, _, tail = json_envelope.success_json({**rest(), "answers": []}).rpartition(_ANSWERS_KEY)
+        sys.stdout.write(head + _ANSWERS_KEY)
+        spool.seek(0)
+        copyfileobj(spool, sys.stdout, 8192)
+        write_line(tail)
+
+
+def answer_lines(answers: Answers) -> Iterator[str]:
+    """Compute all answers, and return their lines."""
+    answers.keeps_outputs = True
+    batches = answers.batches
+    first = next(batches, [])
+    lists_outputs = bool(first) and _needs_output_table(first, answers.kept_outputs)
+    answers.keeps_outputs = lists_outputs
+    table = _table_for(first[0]) if first else _Table(lambda answer: ())
+    row_names = []
+    for batch in chain([first], batches):
+        table.add(batch)
+        row_names += [answer["row"] for answer in batch] if lists_outputs else []
+    if not lists_outputs:
+        return chain(table.lines(), _footer_lines(answers.report()))
+    lines = [*table.lines()] if first[0].keys() & {"score", "scores"} else []
+    gap = [""] * bool(lines and lines[-1])
+    return chain(lines, gap, _output_lines(row_names, answers.outputs()), _footer_lines(answers.report()))
+
+
+def _footer_lines(report: dict[str, Any]) -> Iterator[str]:
+    rows = report["rows"]
+    for name, unit in (("accuracy", "samples"), ("rmse", "samples"), ("label_accuracy", "labels")):
+        if report.get(name) is not None:
+            yield f"{name} {format_number(report[name])} on {report['labelled']} {unit}"
+    if "counts" in report:
+        yield printable(f"{counts_text(report['counts'])} in {rows} {'photo' if rows == 1 else 'photos'}", 2000)
+    if "anomalies" in report:
+        yield f"{report['anomalies']} of {rows} samples are anomalies"
+    if order := report["column_order"]:
+        yield printable(f"the values have no names, and were taken in the order {', '.join(order)}")
+    yield from alarm_lines(report)
+    if "nodes" in report:
+        yield f"answered by {report['model']}:{report['version']} on {', '.join(report['nodes'])}"
+
+
+class _Table(LongTable):
+    """`cells` gives the rows of the table for one answer."""
+
+    def __init__(self, cells: Callable[[Answer], Iterable[Row]], *columns: str) -> None:
+        super().__init__(*columns)
+        self._cells = cells
+
+    def add(self, answers: Sequence[Any]) -> None:
+        super().add([(answer["row"], *row) for answer in answers for row in self._cells(answer)])
+
+
+def _table_for(answer: Answer) -> _Table | Mistakes:
+    def verdict(answer: Answer) -> Row:
+        return answer["answer"], format_score(answer["score"])
+
+    if "boxes" in answer:
+        return _Table(lambda each: box_cells(each, f"({NO_OBJECTS})"), "photo", *BOX_COLUMNS)
+    if "scores" in answer:
+        from fogctl.show.mistakes import Mistakes
+
+        return Mistakes()
+    if "causes" in answer:
+        columns = ("row", "answer", "score", "cause")
+        return _Table(lambda each: [(*verdict(each), causes_text(each["causes"][: each["anomaly"]]))], *columns)
+    if "box" in answer:
+        columns = ("row", "answer", "score", "where")
+        return _Table(lambda each: [(*verdict(each), box_text(each["box"]) if each["anomaly"] else "")], *columns)
+    if "score" in answer:
+        return _Table(lambda each: [verdict(each)], "row", "answer", "score")
+    return _Table(lambda each: [(_values_text(each["answer"]),)], "row", "answer")
+
+
+def _values_text(value: Any) -> str:
+    if isinstance(value, list):
+        return ", ".join(map(_values_text, value[: MAX_ANSWER_VALUES + 1]))
+    return printable(value) if isinstance(value, str) else f"{value:.6g}"
 
 
 def box_text(box: Sequence[float]) -> str:
@@ -71,28 +157,18 @@ def box_text(box: Sequence[float]) -> str:
     return f"{left}-{right} % from the left, {top}-{bottom} % from the top"
 
 
-def _answer_table(predictions: dict[str, Any], score_columns: tuple[str, ...]) -> list[str]:
-    if any("truth" in answer for answer in predictions["answers"]):
-        from fogctl.show.mistakes import mistake_lines
-
-        return [*mistake_lines(predictions["answers"]), ""]
-    return format_full_table(("row", "answer", *score_columns), [*map(_answer_cells, predictions["answers"])])
-
-
-def _needs_output_table(predictions: dict[str, Any]) -> bool:
+def _needs_output_table(answers: Sequence[Answer], output_names: Collection[str]) -> bool:
     """Whether the answers alone would hide an output, or be unreadable."""
-    if "outputs" not in predictions:
+    if answers[0].keys() & {"boxes", "causes"}:
         return False
-    if "anomalies" in predictions or "label_accuracy" in predictions:
-        return bool(predictions["outputs"].keys() - STANDARD_OUTPUTS - {MACHINE_OUTPUT})
-    sizes = {len(answer["answer"]) for answer in predictions["answers"] if isinstance(answer["answer"], list)}
-    return len(predictions["outputs"]) > 1 or len(sizes) > 1 or any(not 0 < size <= MAX_ANSWER_VALUES for size in sizes)
+    if "anomaly" in answers[0]:
+        return bool({*output_names} - STANDARD_OUTPUTS - {MACHINE_OUTPUT})
+    sizes = {prod(shape_of(answer["answer"])) for answer in answers if isinstance(answer["answer"], list)}
+    return len(output_names) > 1 or len(sizes) > 1 or any(not 0 < size <= MAX_ANSWER_VALUES for size in sizes)
 
 
-def _output_lines(predictions: dict[str, Any]) -> list[str]:
+def _output_lines(row_names: Sequence[str], outputs: dict[str, Any]) -> list[str]:
     """Return a table of each row's outputs by name, followed by the outputs that belong to no single row."""
-    row_names = [answer["row"] for answer in predictions["answers"]]
-    outputs = predictions["outputs"]
     per_row_outputs = [
         name for name, values in outputs.items() if isinstance(values, list) and len(values) == len(row_names)
     ]
@@ -110,25 +186,3 @@ def _output_lines(predictions: dict[str, Any]) -> list[str]:
         ]
         any_shortened |= is_shortened(lines)
     return [*align_columns(table), *(["--json gives all values"] if any_shortened else [])]
-
-
-def _answer_cells(answer: dict[str, Any]) -> tuple[str, ...]:
-    """Return the cells for an anomaly detector's answer (`score`), a classifier's (`scores`) or a regression's."""
-    predicted = answer["answer"]
-    if "box" in answer:
-        return (
-            answer["row"],
-            predicted,
-            format_score(answer["score"]),
-            box_text(answer["box"]) if answer["anomaly"] else "",
-        )
-    if "score" in answer:
-        return answer["row"], predicted, format_score(answer["score"])
-    if "scores" in answer:
-        return (
-            answer["row"],
-            printable(predicted),
-            format_number(answer["scores"][predicted]) if predicted in answer["scores"] else "",
-        )
-    values = predicted if isinstance(predicted, list) else [predicted]
-    return answer["row"], ", ".join(printable(value) if isinstance(value, str) else f"{value:.6g}" for value in values)

@@ -5,27 +5,21 @@ No answer stays in memory, because a camera may run for days. With --json they w
 
 from __future__ import annotations
 
-import json
-import sys
-import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
-from fog_common.cli import json_envelope
-from fog_common.wire.text import printable
-from fogctl.show.answers import box_text
-from fogctl.show.boxes import box_csv, counts_text
-from fogctl.show.output import Output, align_columns, format_duration, format_number, format_score, write_line
+from fog_common.wire.text import format_duration, printable
+from fogctl.show.answer_csv import box_columns, print_csv
+from fogctl.show.answers import box_text, print_json, until_stopped
+from fogctl.show.output import Output, align_columns, format_number, format_score, write_line
 from fogctl.show.tensors import shape_of
-from fogctl.stopping import interrupt_on_signals
+from foglearn.answers.scoring import counts_text
 
 MAX_LINE_VALUES: Final = 8
 TIME_WIDTH: Final = 11
 MIN_ANSWER_WIDTH: Final = 7
 MAX_ANSWER_WIDTH: Final = 30
-_ANSWERS_KEY: Final = '"answers": ['
 
 
 class FrameSummary:
@@ -80,10 +74,12 @@ def print_frames(
     """Print the answers until they end or the user stops them. `about` has the `source`, and other data for --json."""
     summary = FrameSummary()
     if out.json:
-        _print_envelope(about, summary, summary.counting(answers))
+        print_json(
+            ([answer] for answer in summary.counting(answers)), lambda: about | summary.as_json(), is_stoppable=True
+        )
         return
     answer_width = min(max([MIN_ANSWER_WIDTH, *map(len, classes)]), MAX_ANSWER_WIDTH)
-    with suppress(KeyboardInterrupt), interrupt_on_signals():
+    with until_stopped():
         for answer in summary.counting(answers):
             if summary.frames == 1:
                 write_line(_line("time", _header(answer), answer_width))
@@ -94,23 +90,8 @@ def print_frames(
 
 def print_frames_as_csv(answers: Iterable[dict[str, Any]]) -> None:
     """Print the boxes of a detector until the frames end or the user stops them."""
-    with suppress(KeyboardInterrupt), interrupt_on_signals():
-        for line in box_csv(answers, key="time", title="time"):
-            write_line(line)
-
-
-def _print_envelope(about: dict[str, Any], summary: FrameSummary, answers: Iterable[dict[str, Any]]) -> None:
-    with tempfile.TemporaryFile("w+") as spool:
-        with suppress(KeyboardInterrupt), interrupt_on_signals():
-            for answer in answers:
-                spool.write(json.dumps(json_envelope.json_value(answer)) + "\n")
-        envelope = json_envelope.success_json({**about, **summary.as_json(), "answers": []})
-        head, _, tail = envelope.rpartition(_ANSWERS_KEY)
-        sys.stdout.write(head + _ANSWERS_KEY)
-        spool.seek(0)
-        for index, line in enumerate(spool):
-            sys.stdout.write((", " if index else "") + line.rstrip())
-        write_line(tail)
+    with until_stopped():
+        print_csv(box_columns([answer], "time", "time") for answer in answers)
 
 
 def _verdict(answer: dict[str, Any]) -> str | None:

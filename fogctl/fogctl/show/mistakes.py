@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ from fog_common.wire.api.reports import ConfusedPair, ModelReport
 from fog_common.wire.text import printable
 from fog_coordinator.registry.report_text import Wording, wilson_interval, with_sentences
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
-from fogctl.show.output import format_full_table, format_number
+from fogctl.show.answer_table import LongTable
 
 Answer = dict[str, Any]
 MAX_WRONG_ON_TERMINAL: Final = 20
@@ -20,50 +21,65 @@ MAX_RIGHT_ON_TERMINAL: Final = 5
 """A terminal shows so many rows, so that the result stays in sight. A pipe gets all of them."""
 
 
-def mistake_lines(answers: Sequence[Answer]) -> list[str]:
-    """Return the lines for answers of which at least one has its `truth`. The surest mistakes come first."""
-    wrong = [answer for answer in answers if answer.get("truth", answer["answer"]) != answer["answer"]]
-    right = [answer for answer in answers if answer.get("truth") == answer["answer"]]
-    unlabelled = [answer for answer in answers if "truth" not in answer]
-    wrong.sort(key=lambda answer: -(_probability(answer) or 0.0))
-    report = _report(right, wrong)
-    return [
-        *(printable(sentence, len(sentence)) for sentence in (report.summary, *report.findings, *report.notes)),
-        *_section("Wrong, the surest first", wrong, ("row", "truth", "answer"), MAX_WRONG_ON_TERMINAL),
-        *_section("Right", right, ("row", "answer"), MAX_RIGHT_ON_TERMINAL),
-        *_section("Without a label", unlabelled, ("row", "answer"), len(unlabelled)),
-    ]
+class Mistakes:
+    """Collects the batches of a classifier's answers. Only the wrong ones stay in memory, to be sorted."""
+
+    def __init__(self) -> None:
+        self._wrong: list[tuple[str, str, str, str]] = []
+        self._right = LongTable("row", "answer", "probability")
+        self._unlabelled = LongTable("row", "answer", "probability")
+        self._are_photos = False
+
+    def add(self, answers: Sequence[Answer]) -> None:
+        right, unlabelled = [], []
+        for answer in answers:
+            row, name, truth = answer["row"], answer["answer"], answer.get("truth")
+            probability = f"{answer['scores'][name]:.4f}" if name in answer["scores"] else "-"
+            if truth is None:
+                unlabelled.append((row, name, probability))
+            elif truth == name:
+                right.append((row, name, probability))
+            else:
+                self._wrong.append((row, truth, name, probability))
+        self._right.add(right)
+        self._unlabelled.add(unlabelled)
+        self._are_photos = PurePath(answers[0]["row"]).suffix.lower() in IMAGE_SUFFIXES
+
+    def lines(self) -> Iterator[str]:
+        """If no answer has its `truth`, there is only the table of all."""
+        if not (self._wrong or self._right.rows):
+            yield from self._unlabelled.lines()
+            return
+        report = _report(self._right.rows, Counter(row[1:3] for row in self._wrong), self._are_photos)
+        yield from (printable(text, len(text)) for text in (report.summary, *report.findings, *report.notes))
+        wrong = LongTable("row", "truth", "answer", "probability")
+        wrong.add(sorted(self._wrong, key=lambda row: row[3], reverse=True))
+        yield from _section("Wrong, the surest first", wrong, MAX_WRONG_ON_TERMINAL)
+        yield from _section("Right", self._right, MAX_RIGHT_ON_TERMINAL)
+        yield from _section("Without a label", self._unlabelled, self._unlabelled.rows)
+        yield ""
 
 
-def _report(right: Sequence[Answer], wrong: Sequence[Answer]) -> ModelReport:
-    examples = len(right) + len(wrong)
-    accuracy = len(right) / examples
-    pairs = Counter((answer["truth"], answer["answer"]) for answer in wrong).most_common()
+def _report(right: int, pairs: Counter[tuple[str, str]], are_photos: bool) -> ModelReport:
+    examples = right + pairs.total()
+    accuracy = right / examples
     report = ModelReport(
         kind="classes",
         value=accuracy,
         accuracy=accuracy,
         examples=examples,
-        right=len(right),
+        right=right,
         interval=wilson_interval(accuracy, examples),
-        confused=tuple(ConfusedPair(true=true, predicted=taken, count=count) for (true, taken), count in pairs),
+        confused=tuple(
+            ConfusedPair(true=true, predicted=taken, count=count) for (true, taken), count in pairs.most_common()
+        ),
     )
-    are_photos = PurePath([*right, *wrong][0]["row"]).suffix.lower() in IMAGE_SUFFIXES
     return with_sentences(report, Wording(examples="photos" if are_photos else "examples"))
 
 
-def _probability(answer: Answer) -> float | None:
-    probability: float | None = answer["scores"].get(answer["answer"])
-    return probability
-
-
-def _section(heading: str, answers: Sequence[Answer], keys: tuple[str, ...], terminal_rows: int) -> list[str]:
-    if not answers:
-        return []
-    is_cut = sys.stdout.isatty() and len(answers) > terminal_rows + 1
-    rows = [
-        (*(printable(answer[key], len(answer[key])) for key in keys), format_number(_probability(answer)))
-        for answer in (answers[:terminal_rows] if is_cut else answers)
-    ]
-    rest = [f"(and {len(answers) - terminal_rows} more; `| cat` shows all)"] if is_cut else []
-    return ["", f"{heading}:", *format_full_table((*keys, "probability"), rows), *rest]
+def _section(heading: str, table: LongTable, terminal_rows: int) -> Iterator[str]:
+    if table.rows:
+        is_cut = sys.stdout.isatty() and table.rows > terminal_rows + 1
+        yield from ("", f"{heading}:")
+        yield from islice(table.lines(), 1 + terminal_rows if is_cut else None)
+        yield from [f"(and {table.rows - terminal_rows} more; `| cat` shows all)"] * is_cut

@@ -59,9 +59,10 @@ class Output:
         if self.json:
             write_line(json_envelope.success_json(reply_to_json(data) if isinstance(data, Struct) else data))
             return
-        write = write_wrapped if wrap else write_line
-        for line in lines:
-            write(line)
+        if wrap and (width := screen_width()) < sys.maxsize:
+            lines = (part for line in lines for part in wrap_line(line, width))
+        sys.stdout.writelines(f"{line if line.isprintable() else printable(line, len(line))}\n" for line in lines)
+        sys.stdout.flush()
 
     def table(
         self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()

@@ -254,17 +254,17 @@ def infer(context: OperationContext, arguments: Samples) -> dict[str, Any]:
         raise ConfigError("name: expected the name of a file, without its folder")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs more packages where `fogctl ui` runs: pip install 'foglearn[serve]'")
-    from fogctl.prediction.served_answers import query_served_model
     from fogctl.web.sample_limits import check_sample_size, limited_memory
+    from foglearn.answers.stream import AnswerOptions, Answers
     from foglearn.inference import InferenceClient
 
     file = context.upload_path.rename(context.folder / arguments.name)
     folder = f"{context.folder}/"  # removed from errors and notes, so that they show only the name of the user's file
     with limited_memory(), context.gateway.client() as client:
         try:
-            check_sample_size(file, InferenceClient(client, arguments.model, node=arguments.node).signature)
-            # The empty string is the request's id, which is optional.
-            predictions = query_served_model(client, arguments.model, [str(file)], arguments.node, "", client.timeout_s)
+            model = InferenceClient.for_samples(client, arguments.model, arguments.node)
+            check_sample_size(file, model.signature)
+            predictions = Answers(model, [str(file)], AnswerOptions(deadline_s=client.timeout_s)).as_json()
         except ConfigError as error:
             raise ConfigError(str(error).replace(folder, "")) from None
     return predictions | {"notes": [note.replace(folder, "") for note in predictions["notes"]]}

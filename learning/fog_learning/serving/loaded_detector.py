@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterable, Mapping
-from importlib.util import find_spec
+from collections.abc import Iterable
 from pathlib import Path
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving.deployment import Release, Signature
+from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.boxes import with_min_score
 from fog_learning.serving.inference.detections import photo_feed
 from fog_learning.serving.inference.media import decode_files
@@ -21,11 +18,8 @@ from fog_learning.serving.inference.session import ModelSession
 class LoadedDetector:
     """A trained detector. Call it with photos, and it returns a list of `foglearn.Box` for each."""
 
-    def __init__(self, content: bytes, release: Release) -> None:
-        """Open the ONNX file `content`, which `release` describes."""
-        from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
-
-        self._session = ModelSession(CpuGraph(runtime_session(content)), release, max_batch=1)
+    def __init__(self, session: ModelSession) -> None:
+        self._session = session
 
     @property
     def signature(self) -> Signature:
@@ -69,17 +63,3 @@ class LoadedDetector:
                 raise ValueError(str(error)) from None  # as from any other loaded model
             found += self._session.find_boxes(photo_feed(self.signature, rows), framings)
         return found
-
-
-def load_detector(path: Path, card: ModelCard, weight_files: Mapping[str, str]) -> LoadedDetector:
-    """Export a result as the coordinator does, and open that. Raises ConfigError if its base is not found here."""
-    if not (find_spec("onnx") and find_spec("onnxruntime")):
-        raise ConfigError("running this model needs onnx and onnxruntime: pip install 'foglearn[export]'")
-    from fog_learning.serving.export.result import ERROR_SUBJECT
-    from fog_learning.serving.export.source import export_source
-
-    try:
-        files = export_source(path.read_bytes(), card, weight_files)
-    except ConfigError as error:
-        raise ConfigError(re.sub(f"^{ERROR_SUBJECT}", lambda _: str(path), str(error))) from None
-    return LoadedDetector(files.full_model_bytes, Release(version=1, export=files.export))

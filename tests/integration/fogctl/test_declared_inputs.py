@@ -32,11 +32,10 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from fog_learning.serving.results.file_inputs import enable_file_inputs
-from fogctl.prediction.local_model import LocalModel
-from fogctl.prediction.served_answers import served_answers
-from fogctl.show.answers import answer_lines
+from foglearn.answers.local_model import LocalModel
 from foglearn.declaration import Declaration
-from foglearn.prediction import input_arrays, predict
+from foglearn.prediction import input_arrays
+from support.answers import answers_of, lines_of, predict
 from support.entry import ManualWorker
 from support.operated import OperatedFleet
 from support.terminal import Terminal
@@ -62,11 +61,11 @@ def echo(row: str, element: str = "float", **declared) -> onnx.ModelProto:
 
 
 def pushed(proto) -> LocalModel:
-    return LocalModel("m", export_source(proto.SerializeToString()))
+    return LocalModel.of_export("m", export_source(proto.SerializeToString()))
 
 
 def ask(model, rows):
-    return predict(model, input_arrays(rows, model.signature), "", 1.0)
+    return predict(model, input_arrays(rows, model.signature))
 
 
 def node(proto, **overrides):
@@ -272,7 +271,7 @@ def test_a_file_sent_to_a_model_without_a_declaration_gives_a_pointer_to_the_doc
     (file := tmp_path / name).write_bytes(content)
     proto = echo("3,4,4")
     for asking in (
-        lambda: served_answers(pushed(proto), [str(file)], "", 1.0),
+        lambda: answers_of(pushed(proto), file),
         lambda: ask(pushed(proto), [file]),
         lambda: node(proto)(content),
     ):
@@ -282,7 +281,7 @@ def test_a_file_sent_to_a_model_without_a_declaration_gives_a_pointer_to_the_doc
 
 def test_a_fitting_photo_for_a_model_without_a_declaration_gets_a_note_on_scaling(tmp_path: Path):
     (file := tmp_path / "a.png").write_bytes(photo(4, 4, "PNG"))
-    assert "unscaled" in served_answers(pushed(echo("3,4,4")), [str(file)], "", 1.0)["notes"][0]
+    assert "unscaled" in answers_of(pushed(echo("3,4,4")), file)["notes"][0]
 
 
 @pytest.mark.parametrize(
@@ -310,7 +309,7 @@ def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):
         (tmp_path / name).write_bytes(wav(samples, 100))
     proto = echo("2")
     apply_declarations(proto, classes={"y": ["first", "second"]}, sound={"rate": 100})
-    found = served_answers(pushed(proto), [str(tmp_path)], "", 1.0)
+    found = answers_of(pushed(proto), tmp_path)
     assert [each["answer"] for each in found["answers"]] == ["first", "second", "first"]
     assert found["accuracy"] == pytest.approx(2 / 3)
     assert found["notes"] == []
@@ -347,10 +346,7 @@ def test_the_named_output_gives_the_class_and_all_outputs_are_shown(tmp_path: Pa
     )
     np.save(tmp_path / "rows.npy", ROWS)
     assert [
-        line.split()
-        for line in answer_lines(
-            served_answers(LocalModel("m", export_source(content)), [str(tmp_path / "rows.npy")], "", 1.0)
-        )
+        line.split() for line in lines_of(LocalModel.of_export("m", export_source(content)), tmp_path / "rows.npy")
     ] == [
         ["row", "answer", "probability"],
         ["1", "fine", "0.9975"],
@@ -391,8 +387,8 @@ def test_a_time_first_transformer_gets_all_its_tokens_in_one_request(batch):
 
 def test_a_large_output_is_summarised_and_complete_in_json(tmp_path: Path):
     np.save(tmp_path / "rows.npy", np.arange(400, dtype="f4").reshape(1, 20, 20))
-    found = served_answers(pushed(echo("20,20")), [str(tmp_path / "rows.npy")], "", 1.0)
-    assert answer_lines(found)[1:] == [
+    found = answers_of(pushed(echo("20,20")), tmp_path / "rows.npy")
+    assert lines_of(pushed(echo("20,20")), tmp_path / "rows.npy")[1:] == [
         "1    y       [20, 20]  0, 1, 2, 3, … (min 0, max 399)",
         "--json gives all values",
     ]
@@ -422,7 +418,7 @@ def test_clients_give_each_row_its_own_selection(tmp_path: Path, rows, expected)
     model = pushed(selecting())
     assert [row.tolist() for row in ask(model, rows).output] == expected
     np.save(tmp_path / "rows.npy", rows)
-    found = served_answers(model, [str(tmp_path / "rows.npy")], "", 1.0)
+    found = answers_of(model, tmp_path / "rows.npy")
     assert found["outputs"] == {"kept": expected}
     assert [each["answer"] for each in found["answers"]] == expected
 

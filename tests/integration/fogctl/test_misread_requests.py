@@ -24,10 +24,9 @@ from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn, Inputs
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.messages import UNKNOWN_WORD, InferRequest, InputWarning
-from fogctl.prediction.answers import predict_from_result
-from fogctl.prediction.local_model import LocalModel
-from fogctl.prediction.served_answers import served_answers
-from foglearn.prediction import input_arrays, names_its_columns, predict
+from foglearn.answers.local_model import LocalModel, open_model
+from foglearn.prediction import input_arrays, names_its_columns
+from support.answers import answers_of, predict
 from support.entry import ManualWorker
 from support.exported import small_result
 
@@ -48,13 +47,13 @@ PUMP = Inputs((3,), (1013, 1450, 61), (4, 30, 1.5), features=("pressure", "speed
 def model_of(folder: Path, inputs: Inputs, **card: Any) -> SimpleNamespace:
     result = folder / "j.safetensors"
     result.write_bytes(small_result(shape=inputs.shape, inputs=inputs, **card))
-    served = LocalModel("m", export_source(result.read_bytes()))
+    served = LocalModel.of_export("m", export_source(result.read_bytes()))
     return SimpleNamespace(result=result, served=served, loaded=foglearn.load(result))
 
 
 def by_python(model: SimpleNamespace, rows: Any) -> foglearn.Prediction:
     signature = model.served.signature
-    return predict(model.served, input_arrays(rows, signature), "", 1.0, by_name=names_its_columns(rows, signature))
+    return predict(model.served, input_arrays(rows, signature), by_name=names_its_columns(rows, signature))
 
 
 def by_json(model: SimpleNamespace, datatype: str = "FP64", **inputs: list[Any]) -> dict[str, Any]:
@@ -71,7 +70,7 @@ def by_file(model: SimpleNamespace, name: str, text: str) -> list[dict[str, Any]
     """Return what `fogctl predict` and `fogctl infer` answer."""
     file = model.result.with_name(name)
     file.write_text(text)
-    return [predict_from_result(model.result, [str(file)]), served_answers(model.served, [str(file)], "", 1.0)]
+    return [answers_of(open_model(model.result), file), answers_of(model.served, file)]
 
 
 @pytest.mark.parametrize("codes", [[7, 12], [7.0, 12.0]])
@@ -139,9 +138,9 @@ def test_a_model_whose_tables_disagreed_on_their_order_takes_values_only_by_name
     (tmp_path / "a.csv").write_text("1011,1460,61.5\n")
     for file in map(str, tmp_path.glob("a.*")):
         with pytest.raises(ConfigError, match=refusal):
-            predict_from_result(model.result, [file])
+            answers_of(open_model(model.result), file)
         with pytest.raises(ConfigError, match=refusal):
-            served_answers(model.served, [file], "", 1.0)
+            answers_of(model.served, file)
     with pytest.raises(ConfigError, match=refusal):
         by_python(model, np.array([row]))
     with pytest.raises(HttpError, match=refusal):

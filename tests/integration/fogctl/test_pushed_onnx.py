@@ -26,10 +26,10 @@ from fog_learning.serving.inference.messages import InferAnswer, InferRequest
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
 from fog_learning.serving.inference.session import ModelSession, feed_of
 from fog_learning.serving.runtime.model_ops import run_single
-from fogctl.prediction.served_answers import served_answers
-from fogctl.show.answers import answer_lines
-from foglearn.prediction import input_arrays, predict
+from foglearn.inference import InferenceClient
+from foglearn.prediction import input_arrays
 from foglearn.registry import model_source
+from support.answers import answers_of, lines_of, predict
 from support.operated import OperatedFleet
 from support.terminal import Terminal
 
@@ -63,6 +63,7 @@ class Served:
         )
         self.session = ModelSession(CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), 8)
         self.route, self.requests = SimpleNamespace(model="m"), 0
+        self.request_bytes = InferenceClient.request_bytes
 
     def signature_of(self, version):
         return self.signature
@@ -75,10 +76,10 @@ class Served:
         return "node", InferAnswer(outputs, 1)
 
     def python(self, rows):
-        return predict(self, input_arrays(rows, self.signature), "", 1.0)
+        return predict(self, input_arrays(rows, self.signature))
 
     def file(self, path: Path):
-        return served_answers(self, [str(path)], "", 1.0)
+        return answers_of(self, path)
 
     def http(self, rows, **more):
         request = parse_request(
@@ -258,15 +259,14 @@ def test_labels_without_scores_are_the_answers(table):
     found = served.file(table(NAMES))
     assert (
         answers(found) == served.http(ROWS)["label"] == NAMES
-        and answer_lines(found)[-1] == "accuracy 1.0000 on 3 samples"
+        and lines_of(served, table(NAMES))[-2] == "accuracy 1.0000 on 3 samples"
     )
 
 
 def test_string_outputs_that_are_not_labels_are_shown_unchanged(table):
-    found = Served(model("i = Cast<to=7>(x) y = Cast<to=8>(i)", "(float[N,3] x) => (string[N,3] y)")).file(
-        table([1, 2, 3])
-    )
-    assert answers(found)[0] == ["2", "0", "1"] and found["rmse"] is None and answer_lines(found)
+    served = Served(model("i = Cast<to=7>(x) y = Cast<to=8>(i)", "(float[N,3] x) => (string[N,3] y)"))
+    found = served.file(table([1, 2, 3]))
+    assert answers(found)[0] == ["2", "0", "1"] and found["rmse"] is None and lines_of(served, table([1, 2, 3]))
 
 
 def test_a_model_with_an_input_for_each_column_takes_one_table(tmp_path: Path):

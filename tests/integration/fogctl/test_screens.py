@@ -52,6 +52,7 @@ from support.few import tiered_cases
 from support.learning_fleet import FAST, LearningWorld
 from support.loops import LOOP, LoopWorld, MonitoredNode
 from support.paths import ROOT, TESTS
+from support.predicting import write_result
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
@@ -432,11 +433,8 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         "fogctl.commands.doctor.check_fleet",
         lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)],
     )
-    answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
-    monkeypatch.setattr(
-        "fogctl.prediction.answers.predict_from_result",
-        lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []},
-    )
+    write_result(Path.cwd())
+    Path("rows.csv").write_text("at,noise,label\n100000002,0,warm\n99999999,0,warm\n")
     note = "a note that is too long to stand beside the figures on a narrow terminal"
     outcome = ExperimentOutcome(
         rows=[
@@ -464,7 +462,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands(
         "doctor",
         "train ./parts.csv --label verdict --out parts.yaml",
-        "predict digits.safetensors rows.csv",
+        "predict j.safetensors rows.csv",
         "replay team.json --episodes 4 --out team.svg",
         "paper run fcddt-table4",
     )

@@ -22,10 +22,9 @@ from fog_learning.serving.export.lean_base import drop_last_blocks, make_lean
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
-from fog_learning.serving.results.result_file import read_sums_card
 from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import load_numpy_model
+from foglearn.answers.local_model import open_model
 from foglearn.pretrained import with_pretrained_base
 from foglearn.training import choose_local_job
 from support.example_projects import fogctl
@@ -69,7 +68,7 @@ def trained(home, folder):
 
 def served(result, folder):
     file = result.save(folder)
-    return load_numpy_model(file, read_sums_card(file))
+    return open_model(file)
 
 
 def answers(model, files, *cameras):
@@ -143,7 +142,7 @@ def test_each_camera_is_judged_by_its_own_baseline(home, red, tmp_path):
         bytearray(msgspec.msgpack.encode(two_cameras(home))), dtype=torch.uint8
     )
     loaded.save(file)
-    model, photo = load_numpy_model(file, read_sums_card(file)), home / "red/test/good/0.png"
+    model, photo = open_model(file), home / "red/test/good/0.png"
     own, other, new = answers(model, [photo] * 3, "red", "blue", "new")
     assert [own["score"], new["score"]] == pytest.approx(loaded([photo] * 2).tolist(), rel=1e-3)
     assert [(each["anomaly"], each["baseline"]) for each in (own, other, new)] == [

@@ -42,9 +42,9 @@ from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.sums import SumsBackend
 from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.local_model import LocalModel
-from foglearn.prediction import predict as predict_served
+from foglearn.answers.local_model import LocalModel
 from foglearn.pretrained import with_pretrained_base
+from support.answers import predict as predict_served
 from support.checkpoints import WORDS
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.providers import InProcessProvider
@@ -378,12 +378,12 @@ def test_a_text_that_is_longer_than_the_tokens_is_read_to_its_end(home, tmp_path
     spec = job(home / "bert")
     spec["model"]["max_tokens"] = 4
     result = foglearn.simulate(spec, nodes=1).result().save(tmp_path)
-    model, served = foglearn.load(result), LocalModel("m", export_source(result.read_bytes()))
+    model, served = foglearn.load(result), LocalModel.of_export("m", export_source(result.read_bytes()))
     first, second = WORDS.values()
     texts = [" ".join([first[0]] * 30 + [last[0]] * 4) for last in (first, second)]
     scores = model(texts).detach().numpy()
     assert not np.allclose(*scores, atol=1e-3)
-    assert predict_served(served, [np.array(texts, object)], "", 10.0).output == pytest.approx(scores, abs=1e-3)
+    assert predict_served(served, [np.array(texts, object)]).output == pytest.approx(scores, abs=1e-3)
 
 
 def test_the_coordinator_takes_the_base_from_its_store_or_says_that_it_lacks_it(home, result, tmp_path, monkeypatch):

@@ -14,12 +14,12 @@ import pytest
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data import LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from fogctl.prediction.answers import predict_from_result
-from fogctl.prediction.served_answers import _load_inputs
+from foglearn.answers.local_model import open_model
+from foglearn.answers.rows import read_rows
+from support.answers import answers_of
 from support.example_projects import EXAMPLES, fogctl
 from support.exporting import JOB, ExportFleet
 from support.real_data import real_data
@@ -57,7 +57,7 @@ def test_no_node_trains_on_a_row_that_any_node_holds_out(log: Path, kind: str):
 def served(fleet: ExportFleet, file: Path) -> tuple[Any, Any]:
     """The windows that `fogctl infer` makes of a file by the signature alone, and what the exported graph answers."""
     export = fleet.version.exports["float32"]
-    asked, arrays = _load_inputs([str(file)], export.signature, TableFormat(), None)
+    ((asked, arrays),) = read_rows([str(file)], export.signature)
     return asked, ProbeSession(bytes(fleet.world.coordinator.files.contents[export.whole.digest])).run(
         {"input": arrays[0]}
     )[0]
@@ -76,7 +76,7 @@ def test_a_window_classifier_gives_the_same_answers_as_a_result_and_as_an_export
     fleet.run_command("model export m --precision int8")
     fleet.run_command("model export m --precision float32")
     fleet.run_command("job result m")
-    found, (asked, outputs) = predict_from_result(Path("m.safetensors"), [str(log)]), served(fleet, log)
+    found, (asked, outputs) = answers_of(open_model(Path("m.safetensors")), log), served(fleet, log)
     assert found["accuracy"] == 1 and found["answers"][0]["row"] == "p1 2026-03-01T00:00:07Z"
     assert [each["row"] for each in found["answers"]] == list(asked.names) and set(asked.labels) == {"calm", "worn"}
     odds = np.exp(outputs) / np.exp(outputs).sum(1, keepdims=True)
@@ -98,7 +98,7 @@ def test_a_forecast_answers_in_the_unit_of_its_column_and_beyond_the_last_row(
     fleet.run_command("model export m --precision float32")
     fleet.run_command("job result m")
     recent = write_log(Path("recent.csv"), 30)
-    found, (asked, outputs) = predict_from_result(Path("m.safetensors"), [str(recent)]), served(fleet, recent)
+    found, (asked, outputs) = answers_of(open_model(Path("m.safetensors")), recent), served(fleet, recent)
     assert found["answers"][-1]["row"] == asked.names[-1] == "p2 2026-03-01T00:00:29Z"
     assert found["answers"][-1]["answer"] == pytest.approx(500 + 20 * np.sin(np.array([30, 31]) * 1.7), abs=2)
     assert found["rmse"] < 2 and 0.01 < fleet.version.metrics["rmse"] < 2
@@ -140,6 +140,6 @@ def test_the_har_forecast_beats_the_last_value(
     with capsys.disabled():
         print(f"rmse of the forecast {rmse:.4f}, of the last value {last_value:.4f}, on {len(test.test_y)} windows")  # noqa: T201
     assert rmse < 0.8 * last_value
-    assert predict_from_result(tmp_path / "forecast.safetensors", [str(signals / "har-signals" / "test.csv")])[
+    assert answers_of(open_model(tmp_path / "forecast.safetensors"), signals / "har-signals" / "test.csv")[
         "rmse"
     ] == pytest.approx(rmse, rel=0.05)

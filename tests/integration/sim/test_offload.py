@@ -38,7 +38,7 @@ from fog_learning.serving.inference.messages import (
 )
 from fog_learning.serving.inference.split_messages import ForwardedRequest
 from fog_sim.shape import NodeSpec
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from support.detectors import Graph
 from support.exported import small_export
 from support.machines import Trained, as_recording, cycling, hall, pump
@@ -126,7 +126,7 @@ def forwarded(monkeypatch) -> list:
 
 
 def answers_as_alone(world: SplitWorld, files: ExportFiles, request: InferRequest = ROWS) -> bool:
-    reply, (_, expected) = world.infer("pi-1", request), LocalModel("m", files).infer(request.inputs)
+    reply, (_, expected) = world.infer("pi-1", request), LocalModel.of_export("m", files).infer(request.inputs)
     assert isinstance(reply, InferAnswer), reply
     return (reply.outputs, reply.warnings) == (expected.outputs, expected.warnings)
 
@@ -178,7 +178,7 @@ def test_a_frame_travels_compressed_and_once_and_a_clients_tensor_as_it_is(forwa
     first, again = (world.infer("pi-1", SourceRequest(frame, name)).outputs for name in "ab")
     (sent,) = forwarded
     assert first == again and tensor_bytes(sent.inputs) + tensor_bytes(first) < 3 * 224 * 224 / 5
-    expected = frame_detections(signature, LocalModel("m", files).infer(frame)[1].outputs, None)
+    expected = frame_detections(signature, LocalModel.of_export("m", files).infer(frame)[1].outputs, None)
     assert frame_detections(signature, first, None).boxes == pytest.approx(expected.boxes, abs=0.01)
     assert answers_as_alone(world, files, InferRequest(frame)) and forwarded[1].inputs == frame
 

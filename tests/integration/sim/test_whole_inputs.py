@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 from PIL import Image
 
 import foglearn
@@ -14,9 +15,10 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import SoundInput
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.media import decode_files
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from fog_sim.costs import torch_backend
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from support.exported import small_result
 from support.operated import OperatedFleet
 from support.predicting import predict, predict_error
@@ -70,7 +72,7 @@ def test_every_way_of_asking_hears_the_end_of_a_recording(tmp_path, capsys, name
             (tmp_path / "set" / kind / f"{number}.wav").write_bytes(recording(rng, [kind == "whine"] * 8))
     result = train(tmp_path, {"name": name, "input_shape": [1, 4000]})
     files = [recording(rng, whines) for whines in ([0], [0, 1, 1, 1] if name == "ridge" else [0, 0, 0, 1], [0])]
-    served = LocalModel("m", export_source(result.read_bytes()))
+    served = LocalModel.of_export("m", export_source(result.read_bytes()))
     reply = served.infer([InferTensor(served.signature.inputs[0].name, "BYTES", (3,), pack_bytes(files))])[1]
     on_node, in_python = tensor_array(reply.outputs[0]), foglearn.load(result)(files).detach().numpy()
     assert on_node == pytest.approx(in_python, rel=1e-2, abs=1e-2)
@@ -95,19 +97,24 @@ def test_a_short_recording_is_answered_only_by_a_model_that_has_learned_such(tmp
     assert sum(row["anomaly"] for row in predict(capsys, result, tmp_path / "set")["answers"]) <= 3
     (file := tmp_path / "short.wav").write_bytes(short := recording(rng, [0] * (trained_quarters - 1)))
     assert "short.wav is too short: the model takes 1 s" in predict_error(capsys, result, file)
-    served = LocalModel("m", export_source(result.read_bytes()))
+    served = LocalModel.of_export("m", export_source(result.read_bytes()))
     with pytest.raises(ConfigError, match="is too short"):
         served.infer([InferTensor(served.signature.inputs[0].name, "BYTES", (1,), pack_bytes([short]))])
     with pytest.raises(ValueError, match="is too short"):
         foglearn.load(result)([short])
 
 
-def test_a_model_whose_answers_cannot_be_joined_refuses_a_long_recording():
+def test_a_regression_averages_the_pieces_of_a_long_recording_and_other_outputs_refuse_it(tmp_path):
     inputs = Inputs((1, 4000), (0.0,), (0.1,), (0.0,) * 3, (1.0,) * 3, sound=SoundInput(16_000, 4000))
-    served = LocalModel("m", export_source(small_result(shape=inputs.shape, inputs=inputs, loss="mse")))
+    (result := tmp_path / "j.safetensors").write_bytes(small_result(shape=inputs.shape, inputs=inputs, loss="mse"))
+    served = LocalModel.of_export("m", export_source(result.read_bytes()))
     long = recording(np.random.default_rng(0), [0, 1])
+    request = [InferTensor(served.signature.inputs[0].name, "BYTES", (1,), pack_bytes([long]))]
+    expected = foglearn.load(result)([long]).detach().numpy()
+    assert tensor_array(served.infer(request)[1].outputs[0]) == pytest.approx(expected, abs=1e-4)
+    embedding = replace(served.signature, outputs=(replace(served.signature.outputs[0], name="embedding"),))
     with pytest.raises(ConfigError, match=r"takes 0\.25 s at a time"):
-        served.infer([InferTensor(served.signature.inputs[0].name, "BYTES", (1,), pack_bytes([long]))])
+        decode_files([long], embedding)
 
 
 def write_table(file, *names):

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from fog_common.wire.data.inputs import Inputs
-from fogctl.show.mistakes import mistake_lines
+from fogctl.show.mistakes import Mistakes
 from support.cli import run
 from support.predicting import predict, write_result
 
@@ -81,9 +81,10 @@ def test_a_terminal_keeps_the_result_in_sight_and_a_pipe_gets_every_row(monkeypa
     answers = [
         {"row": f"r{row}", "answer": "a", "truth": "a" if row < 86 else "b\x1b[2J", "scores": {}} for row in range(100)
     ]
-    lines = mistake_lines(answers)
+    (mistakes := Mistakes()).add(answers)
+    lines = [*mistakes.lines()][:-1]
     assert lines[0] == "86 of 100 test examples right (86 %; likely 78 to 91 %)."
     assert sum(line.startswith("r") for line in lines) == 102 and "\x1b" not in "".join(lines)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    lines = mistake_lines(answers)
+    lines = [*mistakes.lines()][:-1]
     assert len(lines) == 28 and lines[-1] == "(and 81 more; `| cat` shows all)"

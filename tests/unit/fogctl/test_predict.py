@@ -95,9 +95,7 @@ def test_the_body_of_an_http_request_is_read_as_infer_reads_it(tmp_path: Path, c
     assert [answer["answer"] for answer in predict(capsys, write_result(tmp_path, digits), seven)["answers"]] == [
         "dark"
     ]
-    assert "has an input of shape [1, 1, 8, 8], but the model takes one or more samples of shape (2,)" in predict_error(
-        capsys, write_result(tmp_path), seven
-    )
+    assert "has shape [1, 1, 8, 8], the model takes [-1, 2]" in predict_error(capsys, write_result(tmp_path), seven)
     (short := tmp_path / "short.json").write_text(
         '{"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [1]}]}'
     )

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from PIL import Image
 
 from fog_common.errors import WireError
-from fogctl.prediction.box_answers import with_drawings
-from fogctl.prediction.box_options import BoxOptions
-from fogctl.prediction.local_model import load_onnx_model
-from fogctl.prediction.served_answers import served_answers
+from foglearn.answers.drawing import draw_answers
+from foglearn.answers.local_model import open_model
+from foglearn.prediction import Prediction
+from support.answers import answers_of
 from support.cameras import image_signature, write_clip
 from support.cli import run
 from support.predicting import predict, predict_error, write_result
@@ -79,7 +79,7 @@ def test_min_score_replaces_the_threshold_of_a_file_and_of_a_served_model(model,
     write_spot_file(model, min_score=0.7)
     assert predict(capsys, model, "photos")["counts"] == {"red": 1, "green": 0}
     assert predict(capsys, model, "photos", "--min-score", "0.1")["counts"] == {"red": 1, "green": 1}
-    served = served_answers(spot_model(), ["photos"], "", 0.0, box_options=BoxOptions(min_score=0.7))
+    served = answers_of(spot_model(), "photos", min_score=0.7)
     assert (served["counts"], served["outputs"]["count"]) == ({"red": 1, "green": 0}, [1, 0])
 
 
@@ -87,12 +87,11 @@ def test_min_score_replaces_the_threshold_of_a_file_and_of_a_served_model(model,
 def test_a_served_model_gives_the_boxes_below_its_own_score_on_request(model, capsys, monkeypatch, is_rollout):
     Path("photos/turned.jpg").write_bytes(encoded(spots(10), "JPEG", is_turned=True))
     expected = predict(capsys, model, "photos")["answers"]
-    served = load_onnx_model(model)
-    strict = load_onnx_model(write_spot_file(model, min_score=0.7))
+    served = open_model(model)
+    strict = open_model(write_spot_file(model, min_score=0.7))
     monkeypatch.setattr(served, "infer", strict.infer)
     monkeypatch.setattr(served, "signature_of", strict.signature_of)
-    options = BoxOptions(min_score=0.3)
-    found = served_answers(served if is_rollout else strict, ["photos"], "", 0.0, box_options=options)
+    found = answers_of(served if is_rollout else strict, "photos", min_score=0.3)
     assert found["counts"] == {"red": 2, "green": 2}
     assert [answer["boxes"] for answer in found["answers"]] == [answer["boxes"] for answer in expected]
 
@@ -101,7 +100,7 @@ def test_raw_outputs_that_are_not_the_models_are_refused(model, monkeypatch):
     served, node = spot_model(), spot_model()
     monkeypatch.setattr(served, "infer", lambda *request: ("pi", replace(node.infer(*request)[1], outputs=())))
     with pytest.raises(WireError, match="the answer of pi"):
-        served_answers(served, ["photos"], "", 0.0, box_options=BoxOptions(min_score=0.1))
+        answers_of(served, "photos", min_score=0.1)
 
 
 @pytest.mark.parametrize(("scale", "drawn_scale"), [(1, 2), (10, 10)])
@@ -137,7 +136,7 @@ def test_the_box_of_a_defect_is_drawn_only_for_an_anomaly(tmp_path):
         for name in ("bad", "good")
     ]
     files = [encoded(spots(2, boxes=()))] * 2
-    with_drawings({"answers": answers, "notes": []}, files, image_signature(), {}, tmp_path)
+    draw_answers(answers, files, Prediction({}, (), "m", 1, (), "", image_signature()), tmp_path)
     with Image.open(tmp_path / "bad.boxes.jpg") as bad, Image.open(tmp_path / "good.boxes.jpg") as good:
         assert_frame(bad, (60, 30, 120, 90), RED_FRAME, 2)
         assert good.getbbox() is None
@@ -161,9 +160,9 @@ def test_a_photo_turns_red_only_where_a_patch_nears_the_threshold(tmp_path, thre
     patches = np.full((1, 4, 4), 5.0)
     patches[0, 1, 2] = peak
     outputs = {"score": np.array([0.7 * peak]), "anomaly": [peak > 10], "patch_scores": patches, "patches_box": [edges]}
-    unframed = {"answers": [{"row": "part", "anomaly": False, "box": [0, 0, 1, 1]}], "notes": []}
+    unframed = [{"row": "part", "anomaly": False, "box": [0, 0, 1, 1]}]
     signature = replace(image_signature(), anomaly_threshold=threshold)
-    with_drawings(unframed, [encoded(spots(2, boxes=()))], signature, outputs, tmp_path)
+    draw_answers(unframed, [encoded(spots(2, boxes=()))], Prediction(outputs, (), "m", 1, (), "", signature), tmp_path)
     with Image.open(tmp_path / "part.boxes.jpg") as copy:
         red = np.asarray(copy)[..., 0]
     if red_at is None:

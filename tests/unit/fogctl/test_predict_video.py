@@ -6,6 +6,7 @@ import json
 import socket
 import tracemalloc
 from contextlib import redirect_stdout
+from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -15,9 +16,9 @@ from PIL import Image
 
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
-from fogctl.prediction.video_source import video_source
 from fogctl.show.frames import print_frames
 from fogctl.show.output import Output
+from foglearn.answers.video_source import video_source
 from support.belts import filmed, moving
 from support.cameras import write_clip
 from support.cli import run
@@ -88,7 +89,7 @@ def test_an_onnx_file_gets_the_pixels_in_its_declared_scale(capsys, tmp_path, vi
 
 def test_ctrl_c_ends_with_the_summary(capsys, monkeypatch, result):
     def rows(*_):
-        yield 0.0, DARK, (0.0, 0.0, 1.0, 1.0)
+        yield 0.0, DARK, SimpleNamespace(seen=(0.0, 0.0, 1.0, 1.0))
         raise KeyboardInterrupt
 
     monkeypatch.setattr(ROWS, rows)
@@ -104,8 +105,8 @@ def test_the_duration_ends_the_wait_for_a_camera_that_has_fallen_silent(capsys, 
         reader._stopped.wait()
 
     monkeypatch.setattr("fog_agent.sources.frame_reader.FrameReader.run", send_one_frame)
-    assert predict(capsys, result, "/dev/video0", "--parts", "--for", "0.01")["answers"] == []
-    found = predict(capsys, result, "/dev/video0", "--for", "0.2")
+    assert predict(capsys, result, "/dev/video0", "--parts", "--for", "0.01s")["answers"] == []
+    found = predict(capsys, result, "/dev/video0", "--for", "0.2s")
     assert (found["frames"], found["interrupted"]) == (1, False)
 
 
@@ -171,7 +172,7 @@ def test_a_file_that_opens_but_lacks_its_end_is_not_taken_for_a_whole_one(capsys
         assert predict(capsys, result, file, "--rate", "0.2")["notes"] == []
         file.write_bytes(file.read_bytes()[: file.stat().st_size * 2 // 3])
     assert "a.mp4 is truncated" in predict_error(capsys, result, indexed)
-    assert predict(capsys, result, indexed, "--for", "1")["frames"] == 10
+    assert predict(capsys, result, indexed, "--for", "1s")["frames"] == 10
     assert "may be truncated" in predict(capsys, result, unindexed)["notes"][-1]
 
 

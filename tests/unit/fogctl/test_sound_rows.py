@@ -6,7 +6,7 @@ import pytest
 from msgspec import UNSET
 
 from fog_common.wire.data.media import SoundInput
-from fogctl.prediction.sound_rows import load_sound_samples
+from foglearn.answers.media_rows import load_sound_samples
 
 
 @pytest.mark.parametrize(("samples", "min_length", "notes"), [(4000, UNSET, 1), (8000, UNSET, 0), (4000, 3000, 0)])

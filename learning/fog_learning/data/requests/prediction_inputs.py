@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, repeat
 from math import prod
@@ -27,7 +27,6 @@ from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.folders import IMAGE_SUFFIXES, read_prediction_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.requests.served_columns import shape_matches
-from fog_learning.data.series.windows import read_prediction_windows, series_files
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.data.tables.prediction import PredictionInputs, read_prediction_table
@@ -130,19 +129,24 @@ def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
     return channels_first(x[None] if x.ndim in (1, len(shape)) else x)
 
 
-__all__ = ["PredictionInputs", "align_sources", "inputs_from_values", "load_prediction_inputs"]
-
-
 def load_prediction_inputs(
     path: Path, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = ()
 ) -> PredictionInputs:
-    """Load the rows of a table, a JSON, npy or npz file, an image, or a folder of images.
+    """Return all rows of `read_prediction_inputs` at once."""
+    return next(read_prediction_inputs(path, options, shape, inputs))
+
+
+def read_prediction_inputs(
+    path: Path, options: LoadOptions, shape: tuple[int, ...], inputs: Sequence[InputColumn] = (), in_parts: bool = False
+) -> Iterator[PredictionInputs]:
+    """Yield the rows of a table, a JSON, npy or npz file, an image, or a folder of images.
 
     Args:
         path: The file or folder.
         options: The model's features and label, and how the files are read.
         shape: The shape of one row, as for `reshape_to_rows`.
         inputs: The model's columns if they need encoding, or () for plain numbers.
+        in_parts: As for `read_prediction_table`.
 
     Raises:
         DataError: The path cannot be read, or its content does not suit the model.
@@ -150,30 +154,34 @@ def load_prediction_inputs(
     suffix = path.suffix.lower()
     is_image_input = path.is_dir() or suffix in IMAGE_SUFFIXES
     try:
-        if options.windows is not None and (files := series_files(path, options.format)):
-            # The model's examples are windows that are cut from a time series.
-            return read_prediction_windows(files, options, shape)
+        if options.windows is not None:
+            from fog_learning.data.series.windows import read_prediction_windows, series_files
+
+            if files := series_files(path, options.format):
+                yield read_prediction_windows(files, options, shape)
+                return
+        parts: Iterable[PredictionInputs]
         if not is_image_input and suffix == ".json":
-            return inputs_from_values(path, *read_json_rows(path, options.features), options, shape, inputs)
-        if not is_image_input and table_suffix(path):
-            loaded = read_prediction_table(path, options, inputs)
-            # Encoded columns are not reshaped. They may be empty: a categorical one is, if its vocabulary is unknown.
-            loaded = loaded if inputs else replace(loaded, x=reshape_to_rows(path, loaded.x, shape))
+            parts = [_inputs_from_values(path, *read_json_rows(path, options.features), options, shape, inputs)]
+        elif not is_image_input and table_suffix(path):
+            parts = read_prediction_table(path, options, inputs, in_parts)
+            parts = parts if inputs else (replace(part, x=reshape_to_rows(path, part.x, shape)) for part in parts)
         elif inputs:
             raise DataError(
                 f"{path}: the model takes the columns {format_column_names(options.features)}, not an array; "
                 "give a table or JSON"
             )
         else:
-            loaded = _read_array_inputs(path, is_image_input, options, shape)
+            parts = [_read_array_inputs(path, is_image_input, options, shape)]
+        for part in parts:
+            # A row's name is its id or its image's file name. Only whole files are matched by their ids.
+            names = () if in_parts else [PurePath(name).stem if is_image_input else name for name in part.names]
+            yield replace(part, ids=try_parse_ids(path, names, required=False)[0] if names else None)
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror or error}") from None
-    # A row's name is its id or its image's file name. If all names are valid ids, they also become the rows' `ids`.
-    id_texts = [PurePath(name).stem if is_image_input else name for name in loaded.names]
-    return replace(loaded, ids=try_parse_ids(path, id_texts, required=False)[0] if id_texts else None)
 
 
-def inputs_from_values(
+def _inputs_from_values(
     path: Path,
     rows: Any,
     has_names: bool,
@@ -207,7 +215,7 @@ def inputs_from_values(
             features=options.features, format=options.format, conventions=options.conventions or TableConventions()
         )
         try:
-            loaded = read_prediction_table(file, table_options, inputs)
+            (loaded,) = read_prediction_table(file, table_options, inputs)
         except DataError as error:
             raise DataError(rewrite_location(str(error))) from None
     return replace(loaded, notes=tuple(map(rewrite_location, loaded.notes)), assumed_column_order=order)

@@ -1,13 +1,13 @@
 """Read a table for prediction. Columns are matched by name, or taken in the model's order if there is no header.
 
-A column's kind is `number`, `boolean`, `time` or `word`. A word is a categorical value, which a `Column` stores as an
-index into its `words`. A model has "raw columns" if its training table had anything but plain, complete numbers. An
-`InputColumn` then says how to encode each of them, with its vocabulary and the `fill` for a missing value.
+A model has "raw columns" if its training table had anything but plain, complete numbers. An `InputColumn` then says how
+to encode each of them, with its vocabulary and the `fill` for a missing value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
-from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, ColumnKind, InputColumn
+from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.tables.column_roles import (
@@ -27,10 +27,9 @@ from fog_learning.data.tables.column_roles import (
     named_column_positions,
 )
 from fog_learning.data.tables.dataset import check_numeric_column, column_texts, open_table_part
-from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.data.tables.reader import Column, Table, TableFiles
-from fog_learning.data.tables.reader.field_values import is_missing_word
+from fog_learning.data.tables.reader.field_values import MISSING_MARKERS, is_missing_word
 
 Array = np.ndarray[Any, Any]
 
@@ -39,7 +38,7 @@ Array = np.ndarray[Any, Any]
 class PredictionInputs:
     """The rows for which a trained model makes predictions.
 
-    `x` has shape (rows, *shape) and is unscaled. For a model with raw columns, it is already encoded.
+    `x` has shape (rows, *shape) and is unscaled. For a model with raw columns, these hold the values instead.
     """
 
     x: Array
@@ -59,60 +58,65 @@ class PredictionInputs:
     """The model's columns, if the file does not name its values, which were therefore taken in this order."""
     raw_columns: tuple[Column, ...] = ()
     """The columns before encoding, for a model with raw columns."""
+    file_rows: int = 0
+    """The number of rows in the whole file, if these are only a part."""
 
 
-def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[InputColumn] = ()) -> PredictionInputs:
-    """Read a table's rows as a float64 matrix, with their labels and ids if it has any.
+def read_prediction_table(
+    file: Path, options: LoadOptions, inputs: Sequence[InputColumn] = (), in_parts: bool = False
+) -> Iterator[PredictionInputs]:
+    """Yield a table's rows as a float64 matrix, with their labels and ids if it has any.
 
     Args:
         file: A file in any format that the table reader supports.
         options: The model's features and label.
-        inputs: The model's raw columns, or () if all are plain numbers.
+        inputs: The model's raw columns, or () if all are plain numbers. Their vocabularies may be unknown, and empty.
+        in_parts: Yield a long table in parts. The notes of each part are those of all rows so far.
 
     Raises:
         DataError: A column of the model is missing, or a value is not of its column's kind.
     """
-    # A word that the model knows, such as `NA`, must not be read as a missing value.
-    not_missing = (
-        *options.format.not_missing,
-        *(word for column in inputs for word in column.words if is_missing_word(word)),
-    )
-    source, selection, by_name = _open_and_select(
-        file, replace(options, format=replace_in_struct(options.format, not_missing=not_missing))
-    )
-    # The kind as which each column is read, by position. With None, the reader infers it.
-    kinds: dict[int, ColumnKind | None] = {
-        position: column.kind for position, column in zip(selection.features.values(), inputs, strict=False)
-    }
-    kinds = kinds or dict.fromkeys(selection.features.values())
+    # A word that the model knows, or may know, such as `NA`, must not be read as a missing value.
+    known = (*options.format.not_missing, *(word for each in inputs for word in each.words if is_missing_word(word)))
+    possible = MISSING_MARKERS if any(each.kind == "word" and not each.words for each in inputs) else ()
+    format = replace_in_struct(options.format, not_missing=(*known, *possible))
+    source, selection, by_name = _open_and_select(file, replace(options, format=format))
+    input_columns = dict(zip(selection.features.values(), inputs or map(InputColumn, selection.features), strict=True))
+    kinds = {position: column.kind if inputs else None for position, column in input_columns.items()}
     if selection.id is not None:
         kinds[selection.id] = "word"
     if selection.label is not None:
         kinds[selection.label] = None if options.regression else "word"
-    table = source.read(kinds, options.conventions)
-    if not table.rows:
-        raise DataError(f"{file} has no rows")
-    table = _with_known_spellings(table, dict(zip(selection.features.values(), inputs, strict=False)))
-    notes = [*table.notes, *selection.notes]
-    raw_columns = tuple(table.columns[position] for position in selection.features.values())
-    input_columns = inputs or map(InputColumn, selection.features)
-    for (name, position), input_column in zip(selection.features.items(), input_columns, strict=True):
-        if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
-            raise DataError(f"{table.locate_row(0)}, column {name}: it holds {kind}s, but the model takes numbers")
-        if by_name or options.features:  # a model that was trained on unnamed arrays may take NaN
-            notes += _check_input_column(table, position, input_column)
-    x = encode_columns(inputs, raw_columns) if inputs else np.stack([column.values for column in raw_columns], axis=1)
-    names = () if selection.id is None else column_texts(table.columns[selection.id])
-    loaded = PredictionInputs(
-        x,
-        names,
-        notes=tuple(notes),
-        assumed_column_order=() if by_name else options.features,
-        raw_columns=raw_columns if inputs else (),
-    )
-    if selection.label is None:
-        return loaded
-    return _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
+    parts, file_rows = iter([source]), 0
+    if in_parts and source.is_large():
+        parts = source.parts()
+        file_rows = sum(size.rows for each, positions in source._sources for size in each.measure(positions))
+    notes: dict[str, None] = {}
+    findings = _Findings()
+    for part in parts:
+        table = _with_known_spellings(part.read(kinds, options.conventions), input_columns)
+        if not table.rows:
+            raise DataError(f"{file} has no rows")
+        for position, column in input_columns.items():
+            if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
+                raise DataError(
+                    f"{table.locate_row(0)}, column {column.name}: it holds {kind}s, but the model takes numbers"
+                )
+            if by_name or options.features:  # a model that was trained on unnamed arrays may take NaN
+                findings.check(table, position, column)
+        columns = tuple(table.columns[position] for position in input_columns)
+        loaded = PredictionInputs(
+            np.empty((table.rows, 0)) if inputs else np.stack([column.values for column in columns], axis=1),
+            () if selection.id is None else column_texts(table.columns[selection.id]),
+            assumed_column_order=() if by_name else options.features,
+            raw_columns=columns if inputs else (),
+            file_rows=file_rows,
+        )
+        if selection.label is not None:
+            label = table.columns[selection.label]
+            loaded = _with_labels(loaded, label, source.names[selection.label], options.regression, known)
+        notes |= dict.fromkeys((*table.notes, *selection.notes, *loaded.notes))
+        yield replace(loaded, notes=(*notes, *findings.notes()))
 
 
 def _with_known_spellings(table: Table, inputs: dict[int, InputColumn]) -> Table:
@@ -221,59 +225,62 @@ def _match_ignoring_case(name: str, columns: list[str]) -> str:
     return found[0] if len(found) == 1 else ""
 
 
-def _check_input_column(table: Table, position: int, input_column: InputColumn) -> list[str]:
-    """Return notes about unknown and missing values. Raise `DataError` for a value that the model cannot take."""
-    column = table.columns[position]
-    notes = []
-    missing = column.missing
-    if input_column.kind == "word":
-        vocabulary = {*input_column.words}
-        unknown = [code for code, word in enumerate(column.words) if word not in vocabulary] if vocabulary else []
-        known = KnownWords(input_column.words)
-        if ambiguous := [code for code, word in enumerate(column.words) if known.is_ambiguous(word)]:
-            notes.append(
-                f"{_locate_first_row(table, np.isin(column.values, ambiguous), input_column)}: several of the model's "
-                "words have this number's value, so check that no spreadsheet has changed its spelling"
-            )
-        if unknown:
-            rows = np.isin(column.values, unknown)
-            words = format_column_names((repr(column.words[code]) for code in unknown), 5)
-            notes.append(
-                f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, "
-                f"and {UNKNOWN_WORD_EFFECT}; it knows {format_column_names(input_column.words)}"
-            )
-    else:
-        values = column.values if input_column.fill is None else np.where(missing, input_column.fill, column.values)
-        check_numeric_column(
-            replace(table, columns={position: replace(column, values=values)}),
-            position,
-            input_column.name,
-            "correct or remove the row",
-        )
-    if missing.any():
-        fallback_text = UNKNOWN_WORD_EFFECT if input_column.kind == "word" else "fills it in as in training"
-        notes.append(
-            f"{_locate_first_row(table, missing, input_column)}: the value is missing, and the model {fallback_text}"
-        )
-    return notes
+class _Findings:
+    """Collects the unknown and missing values in the parts of a table, for one note on each kind in each column."""
 
+    def __init__(self) -> None:
+        self._found: dict[tuple[InputColumn, str], tuple[str, int]] = {}
+        """The first place and the number of rows, by column and problem."""
+        self._unknown: defaultdict[InputColumn, dict[str, None]] = defaultdict(dict)
 
-def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> str:
-    """Describe where the first row selected by the boolean mask `rows` is, and how many more there are."""
-    more = f" and {rows.sum() - 1} more" if rows.sum() > 1 else ""
-    return f"{table.locate_row(int(rows.argmax()))}{more}, column {input_column.name}"
+    def check(self, table: Table, position: int, wanted: InputColumn) -> None:
+        """Raise `DataError` for a value that the model cannot take."""
+        column = table.columns[position]
+        masks = {}
+        if wanted.kind != "word":
+            filled = column.values if wanted.fill is None else np.where(column.missing, wanted.fill, column.values)
+            filled_table = replace(table, columns={position: replace(column, values=filled)})
+            check_numeric_column(filled_table, position, wanted.name, "correct or remove the row")
+        elif wanted.words:
+            known = KnownWords(wanted.words)
+            unknown = {code: word for code, word in enumerate(column.words) if word not in known}
+            ambiguous = [code for code, word in enumerate(column.words) if known.is_ambiguous(word)]
+            masks = {"ambiguous": np.isin(column.values, ambiguous), "unknown": np.isin(column.values, [*unknown])}
+            self._unknown[wanted] |= dict.fromkeys(unknown.values())
+        for problem, rows in (masks | {"missing": column.missing}).items():
+            if rows.any():
+                place, count = self._found.get((wanted, problem)) or (table.locate_row(int(rows.argmax())), 0)
+                self._found[wanted, problem] = place, count + int(rows.sum())
+
+    def notes(self) -> Iterator[str]:
+        for (column, problem), (place, count) in self._found.items():
+            if problem == "missing":
+                effect = UNKNOWN_WORD_EFFECT if column.kind == "word" else "fills it in as in training"
+                text = f"the value is missing, and the model {effect}"
+            elif problem == "unknown":
+                text = (
+                    f"the model does not know {format_column_names(map(repr, self._unknown[column]), 5)}, "
+                    f"and {UNKNOWN_WORD_EFFECT}; it knows {format_column_names(column.words)}"
+                )
+            else:
+                text = (
+                    "several of the model's words have this number's value, "
+                    "so check that no spreadsheet has changed its spelling"
+                )
+            yield f"{place}{f' and {count - 1} more' * (count > 1)}, column {column.name}: {text}"
 
 
 def _with_labels(
-    loaded: PredictionInputs, table: Table, position: int, name: str, regression: bool
+    loaded: PredictionInputs, column: Column, name: str, regression: bool, not_missing: Sequence[str]
 ) -> PredictionInputs:
     """Attach the labels or targets. A row without one still gets a prediction, but is not evaluated."""
-    column = table.columns[position]
     if column.missing.all():
         return loaded
     if not regression:
-        return replace(loaded, labels=column_texts(replace(column, words=tuple(map(normalise_label, column.words)))))
+        real = {*map(str.lower, not_missing)}
+        words = ("" if is_missing_word(w) and w.lower() not in real else normalise_label(w) for w in column.words)
+        return replace(loaded, labels=column_texts(replace(column, words=tuple(words))))
     if column.kind == "word":
         note = f"column {name} holds words, but the model names no classes, so the answers are not rated"
-        return replace(loaded, notes=(*loaded.notes, note))
+        return replace(loaded, notes=(note,))
     return replace(loaded, targets=column.values)

@@ -14,6 +14,7 @@ from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file, stored_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import ExportParts
+from fog_common.wire.tensors import Buffer
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import find_base, parse_description
 from fog_learning.models.pretrained.frozen_graph import complete_graph, matching_graph
@@ -29,6 +30,17 @@ def export_with_base(
     Raises:
         ConfigError: The base is missing or does not suit the result, or the model cannot be served.
     """
+    base, head, flops = build_parts(content, card, section, files, store)
+    checked = check_onnx_file(complete_graph(base, head))
+    parts = ExportParts(section.pinned.file, stored_file(head))
+    export = replace(checked.export, flops=flops, parts=parts)
+    return ExportFiles(export, {**checked.contents, parts.base.digest: base, parts.head.digest: head})
+
+
+def build_parts(
+    content: Buffer, card: ModelCard, section: Pretrained, files: Mapping[str, str], store: FileStore | None
+) -> tuple[bytes, bytes, float]:
+    """Return the base's file, the head that completes its graph, and the FLOPs of both."""
     base = _read_base(section, files, store)
     description = parse_description(base, section.source)
     graph = matching_graph(description, section)
@@ -36,11 +48,7 @@ def export_with_base(
     if description.tokenizer:
         model.proto.metadata_props.add(key="tokenizer", value=description.tokenizer)
     del model.proto.opset_import[0]  # the base imports the standard operators
-    head = model.proto.SerializeToString(deterministic=True)
-    checked = check_onnx_file(complete_graph(base, head))
-    parts = ExportParts(section.pinned.file, stored_file(head))
-    export = replace(checked.export, flops=float(graph.flops + model.flops), parts=parts)
-    return ExportFiles(export, {**checked.contents, parts.base.digest: base, parts.head.digest: head})
+    return base, model.proto.SerializeToString(deterministic=True), float(graph.flops + model.flops)
 
 
 def _read_base(section: Pretrained, files: Mapping[str, str], store: FileStore | None) -> bytes:

@@ -1,10 +1,10 @@
-"""Infers an ONNX model's Signature, the description of its inputs and outputs by which requests are checked.
+"""Infers an ONNX model's signature.
 
 The model is probed, that is, run on random inputs, before it is served. The rest comes from the file's metadata: class
 and column names, and how images, texts or time series are preprocessed. The file must have passed the static checks in
 `screening.py`. All errors are ConfigError.
 
-A row is one example along the first axis. A free axis is one of variable length, written -1 in a shape.
+A free axis is one of variable length, written -1 in a shape.
 """
 
 from __future__ import annotations
@@ -60,24 +60,24 @@ COMPARISON_BATCH_SIZES: Final = (1, 3, 32)
 
 
 class ProbeSession:
-    """A single-threaded onnxruntime session for test runs.
+    """An onnxruntime session for test runs.
 
     If each node normalises its data differently, the model takes that node's parameters as two last inputs, the
     SCALE_INPUTS. `dtypes` includes them, but `inputs` does not.
     """
 
-    def __init__(self, content: bytes) -> None:
+    def __init__(self, content: bytes, threads: int = 1) -> None:
         self.is_large = len(content) > LARGE_FILE_BYTES
         try:
-            options = session_options(1)
+            options = session_options(threads)
             # Otherwise the runtime holds the weights twice while it loads. Its release 1.23 lacks this method.
             if self.is_large and hasattr(options, "add_external_initializers_from_files_in_memory"):
                 options.add_external_initializers_from_files_in_memory(["weights"], [content], [len(content)])
                 content = without_weights(memoryview(content), "weights", 0)
-            self._session = runtime_session(content, options=options)
-            self.inputs = tuple(_tensor_spec("input", info) for info in self._session.get_inputs())
-            self.outputs = tuple(_tensor_spec("output", info) for info in self._session.get_outputs())
-            self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
+            self.runtime = runtime_session(content, options=options)
+            self.inputs = tuple(_tensor_spec("input", info) for info in self.runtime.get_inputs())
+            self.outputs = tuple(_tensor_spec("output", info) for info in self.runtime.get_outputs())
+            self.metadata: dict[str, str] = self.runtime.get_modelmeta().custom_metadata_map
         except ConfigError:
             raise
         except Exception as error:  # onnxruntime's exceptions have no common base class
@@ -92,7 +92,7 @@ class ProbeSession:
         """Return all outputs. `values` must have every input by name, in any numeric type, and may have more."""
         try:
             feed = {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}
-            return list(self._session.run(None, feed))
+            return list(self.runtime.run(None, feed))
         except Exception as error:
             raise ConfigError(f"the model fails on a trial input: {error}") from None
 
@@ -107,19 +107,23 @@ def largest_difference(actual: Array, expected: Array) -> float:
     return float(np.abs(np.subtract(actual[finite], expected[finite], dtype=np.float64)).max(initial=0))
 
 
-def infer_signature(session: ProbeSession) -> Signature:
-    """Return the model's signature, from runs on random values and from its metadata."""
+def infer_signature(session: ProbeSession, is_built_in: bool = False) -> Signature:
+    """Return the model's signature, from runs on random values and from its metadata.
+
+    A graph that `is_built_in` is known to be deterministic and to keep its rows apart, so one run is enough.
+    """
     inputs = session.inputs
     if not (inputs and session.outputs):
         raise ConfigError("the model needs at least one input and one output")
     length, results = _first_run(session)
-    for spec, result, repeated in zip(session.outputs, results, _run_with_sizes(session, 1, length), strict=True):
+    again = results if is_built_in else _run_with_sizes(session, 1, length)
+    for spec, result, repeated in zip(session.outputs, results, again, strict=True):
         if not np.array_equal(result, repeated, equal_nan=result.dtype != object):
             raise ConfigError(
                 f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode"
             )
     only_first_axis_is_free = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs)
-    supports_batches = only_first_axis_is_free and has_independent_rows(session)
+    supports_batches = only_first_axis_is_free and (is_built_in or has_independent_rows(session))
     runs = [results]
     if not supports_batches and any(-1 in spec.shape for spec in inputs):
         for rows, other_length in ((2, length), (1, PROBE_LENGTHS[length])):

@@ -1,13 +1,6 @@
 """Makes the float32 ONNX files for a version in the model registry, and verifies those that nodes have made.
 
-A version's source file is either an ONNX file that a user pushed (uploaded), or the result of a job: trained weights
-with a card that describes the model. A result with a custom torch module, or from a Learner (the user's own training
-code), can only be exported by a node.
-
-An `Export` describes the files. `whole` is the full model, and `blocks` are runs of layers that can be placed on
-different nodes. `borders` are the cut points, the tensors between blocks. `exits` are the side heads, small classifiers
-for early exit, and the exit table records what each confidence threshold does to held-out rows. The `signature` gives
-the inputs and outputs, and its `own_scale` says that the model takes each node's normalisation as extra inputs.
+A version's source is a pushed ONNX file or a result. Only a node can export a custom module or a Learner's result.
 """
 
 from __future__ import annotations
@@ -72,12 +65,17 @@ def export_source(
         if (base := frozen_base_of(result_card.model)) is not None:
             return with_blocks(export_with_base(content, result_card, base, weight_files or {}, store), {})
         return build_export_files(build_result_model(content, card))
+    return with_blocks(check_source_file(content), {})
+
+
+def check_source_file(content: bytes) -> ExportFiles:
+    """Check an ONNX file without cutting it. Raises ConfigError."""
     files = check_pushed_file(content)
     if files.export.signature.own_scale:
         raise ConfigError(
             "the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node"
         )
-    return with_blocks(files, {})
+    return files
 
 
 def export_network(content: bytes, card: ModelCard, section: Pretrained, base: Path) -> ExportFiles:

@@ -23,7 +23,10 @@ from fog_learning.serving.inference.scores import are_probabilities, softmax
 def joins_pieces(signature: Signature) -> bool:
     is_classifier = [spec.shape[1:] for spec in signature.outputs] == [(len(signature.classes),)]
     has_rows = signature.batches or signature.takes_single_rows
-    return has_rows and (is_classifier or is_anomaly_detector(signature))
+    is_regression = [(spec.name, spec.datatype, len(spec.shape)) for spec in signature.outputs] == [
+        ("output", "FP64", 2)
+    ]
+    return has_rows and (is_classifier or is_regression or is_anomaly_detector(signature))
 
 
 def join_pieces(signature: Signature, outputs: InferTensors, pieces: Sequence[int]) -> InferTensors:
@@ -32,7 +35,7 @@ def join_pieces(signature: Signature, outputs: InferTensors, pieces: Sequence[in
         return outputs
     specs = {spec.name: spec for spec in signature.outputs}
     parts = {tensor.name: np.split(tensor_array(tensor), np.cumsum(pieces)[:-1]) for tensor in outputs}
-    if signature.classes:
+    if not is_anomaly_detector(signature):
         joined = {name: [_mean_scores(each, signature) for each in rows] for name, rows in parts.items()}
     else:
         worst = [scores.argmax() for scores in parts[SCORE_OUTPUT]]
@@ -41,6 +44,6 @@ def join_pieces(signature: Signature, outputs: InferTensors, pieces: Sequence[in
 
 
 def _mean_scores(scores: NDArray[Any], signature: Signature) -> Any:
-    if len(scores) == 1 or signature.probabilities or are_probabilities(scores):
+    if len(scores) == 1 or not signature.classes or signature.probabilities or are_probabilities(scores):
         return scores.mean(0)
     return np.log(softmax(scores).mean(0).clip(np.finfo(float).tiny))

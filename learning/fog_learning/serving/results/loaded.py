@@ -1,9 +1,4 @@
-"""Loads the trained model of a job (its result) as a torch module that takes raw, unscaled rows (examples).
-
-The result is a safetensors file with the weights and a model card, which describes the architecture, the inputs and
-their scale (the normalisation `(x - shift) / divide`). If the architecture is a user's code, that code runs only if the
-caller allows it. This module imports torch.
-"""
+"""Loads a result as a torch module that takes raw, unscaled rows. A user's code runs only if the caller allows it."""
 
 from __future__ import annotations
 
@@ -12,7 +7,7 @@ from collections.abc import Collection, Mapping
 from itertools import accumulate
 from math import log
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,7 +15,6 @@ from msgspec import UNSET
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.system.bounded_reads import read_at_most
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.anomalies import (
     ANOMALY_OUTPUT,
@@ -35,7 +29,6 @@ from fog_common.wire.data.media import SoundInput
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
-    MODELS_ON_NODES_HINT,
     PERSONALISED_MODEL_HINT,
     anomaly_threshold,
     check_no_missing_blocks,
@@ -44,7 +37,6 @@ from fog_learning.core.model_card import (
     joint_spec,
     node_inputs,
     output_names,
-    personalised_model_path,
     recorded_sound,
     result_metadata,
     served_model,
@@ -78,19 +70,10 @@ from fog_learning.models.worst_region import worst_region_boxes
 from fog_learning.serving.inference.boxes import boxes_in_photos
 from fog_learning.serving.inference.media import read_sound_file
 from fog_learning.serving.results.baseline_module import BaselineModule, PhotoBaselineModule
-from fog_learning.serving.results.result_file import (
-    SuppliedDetails,
-    check_replaceable,
-    map_result_file,
-    read_result_card,
-)
+from fog_learning.serving.results.result_file import SuppliedDetails, check_replaceable, read_result
 from fog_learning.serving.results.unknown_module import WithUnknown
 from fog_learning.training.backends.base_weights import candidate_paths, load_weights, merge_stored_weights
 from fog_learning.training.backends.frozen import FrozenBase
-
-
-class MarkedValueError(ValueError):
-    """A tensor holds one of the job's marks of a missing value, and the model has nothing to fill in."""
 
 
 class Scaling(nn.Module):
@@ -138,8 +121,7 @@ def _check_row_shape(rows: Tensor, shape: Shape) -> None:
 class SourceScaling(nn.Module):
     """Scales the rows of a model with several sources (input branches, such as one per camera).
 
-    `sources` gives each source's inputs by name. A source's position in it is its slot, the number by which the model
-    knows it.
+    `sources` gives each source's inputs by name. A source's position in it is its slot.
     """
 
     def __init__(self, card: ModelCard, shape: Shape, sources: Mapping[str, Inputs], dtype: torch.dtype) -> None:
@@ -208,6 +190,7 @@ class LoadedModel(nn.Module):
         super().__init__()
         self.model = model
         self.card = card
+        self.inputs = inputs
         self.scaling: nn.Module = (
             SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
         )
@@ -298,7 +281,7 @@ class LoadedModel(nn.Module):
         for column in self.columns or map(InputColumn, self.features):
             if column.kind in ("number", "boolean") and is_marked[:, position].any():
                 if column.fill is None:
-                    raise MarkedValueError(
+                    raise ValueError(
                         f"column {column.name} holds one of the job's marks of a missing value, "
                         "and the model has nothing to fill in (data.missing)"
                     )
@@ -391,10 +374,6 @@ def _is_being_traced() -> bool:
     return bool(torch.jit.is_tracing() or torch.compiler.is_compiling())
 
 
-MAX_UNCHECKED_BYTES: Final = 2 << 30
-"""The most bytes that are read before the header is checked. It is also the limit for a pipe."""
-
-
 def load(
     path: str | Path,
     node: str = "",
@@ -420,26 +399,9 @@ def load(
             imported here.
         Refused: The module is not allowed.
     """
-    personalised_path = personalised_model_path(Path(path), node) if Path(path).name else Path(path)
-    path = str(path)
-    try:
-        if Path(path).is_file() and Path(path).stat().st_size > MAX_UNCHECKED_BYTES:
-            content: Buffer = map_result_file(Path(path))
-        else:
-            content = read_at_most(Path(path), MAX_UNCHECKED_BYTES)
-    except OSError as error:
-        # A job without shared weights may have no such file, but only the folder of its personalised models.
-        if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
-            raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied, files)
-    card = read_result_card(Path(path), content, supplied)
-    inputs = card.inputs
+    file, content, card = read_result(Path(path), node, supplied)
+    path, inputs = str(file), card.inputs
     assert inputs is not None
-    # `owner` is the node of a personalised model, "" for the shared weights of such a job, and UNSET in other jobs.
-    if card.owner == "" and node:
-        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied, files)
-    if card.owner and node not in ("", card.owner):
-        raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
     try:
         weights = decode(content)
     except WireError as error:
@@ -494,20 +456,6 @@ def _load_baselines(
         model.scaling = BaseFeatures(base, files, torch.float64)
     model.threshold = THRESHOLD_SCORE
     return model.eval()
-
-
-def _require_personalised_file(file: Path, node: str) -> Path:
-    """Return the file of the node's personalised model, or raise ConfigError if there is none."""
-    if not (node and file.is_file()):
-        available = ", ".join(sorted(other.stem for other in file.parent.glob("*.safetensors"))[:20])
-        if node:
-            problem = f"{node} has no model in {file.parent}"
-        else:
-            problem = "each node of the job has a personalised model: name the node"
-        if available:
-            raise ConfigError(f"{problem}; there are: {available}")
-        raise ConfigError(f"{problem}; there are none, and {MODELS_ON_NODES_HINT}")
-    return file
 
 
 def _dtype(weights: Weights) -> torch.dtype:

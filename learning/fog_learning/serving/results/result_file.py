@@ -1,8 +1,7 @@
-"""Reads the model card of a result, the safetensors file with a job's trained weights. Does not import torch.
+"""Reads a result and its model card. Does not import torch.
 
-The card describes the model, its inputs and their scale (the normalisation `(x - shift) / divide`). Files of format
-version 1 lack parts of it, which the user supplies through --trained-on, --scale and --model. `card.version1` then
-holds what the job said about its data set.
+Files of format version 1 lack parts of the card, which the user supplies through --trained-on, --scale and --model.
+`card.version1` then holds what the job said about its data set.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -21,15 +20,17 @@ from fog_common.buffers import MAX_BLOB_BYTES, content_digest, map_file
 from fog_common.compat.formats import check_json_format
 from fog_common.errors import ConfigError, WireError
 from fog_common.ids import is_id
-from fog_common.system.bounded_reads import check_size
+from fog_common.system.bounded_reads import check_size, read_at_most
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core import model_card_v1
 from fog_learning.core.model_card import (
+    MODELS_ON_NODES_HINT,
     check_format_version,
     missing_model_error,
     missing_scale_error,
+    personalised_model_path,
     stored_card,
     tensor_shapes,
 )
@@ -38,9 +39,11 @@ from fog_learning.data.labels import normalise_label
 from fog_learning.data.scaling import IDENTITY_SCALE
 from fog_learning.job.detector import is_detector
 from fog_learning.job.sections import FixedScale
-from fog_learning.job.sums import is_from_sums
 from fog_learning.models import check_model
 from fog_learning.models.layers import Shape
+
+MAX_UNCHECKED_BYTES: Final = 2 << 30
+"""The most bytes that are read before the header is checked. It is also the limit for a pipe."""
 
 
 class SuppliedDetails(Struct, frozen=True):
@@ -70,6 +73,41 @@ class _ResultJson(Struct):
     digest: str
     model: ModelCard | None = None
     spec: _JobSpec | None = None
+
+
+def read_result(
+    path: Path, node: str = "", supplied: SuppliedDetails = SuppliedDetails()
+) -> tuple[Path, tensors.Buffer, ModelCard]:
+    """Return the file, the bytes and the card of a result, or of the node's personalised model if the job has those.
+
+    Raises the errors of `read_result_card`.
+    """
+    personalised_path = personalised_model_path(path, node) if path.name else path
+    try:
+        is_large = path.is_file() and path.stat().st_size > MAX_UNCHECKED_BYTES
+        content = map_result_file(path) if is_large else read_at_most(path, MAX_UNCHECKED_BYTES)
+    except OSError as error:
+        # A job without shared weights may have no such file, but only the folder of its personalised models.
+        if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
+            remedy = f"; to get a trained model's file, run `fogctl job result {path} --out .`" * is_id(str(path))
+            raise ConfigError(f"{path} cannot be read: {error.strerror}{remedy}") from None
+    else:
+        card = read_result_card(path, content, supplied)
+        # `owner` is the node of a personalised model, "" for the shared weights of such a job, and UNSET in other jobs.
+        if card.owner and node not in ("", card.owner):
+            raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
+        if not (card.owner == "" and node):
+            return path, content, card
+    if node and personalised_path.is_file():
+        return read_result(personalised_path, "", supplied)
+    folder = personalised_path.parent
+    available = ", ".join(sorted(other.stem for other in folder.glob("*.safetensors"))[:20])
+    problem = (
+        f"{node} has no model in {folder}" if node else "each node of the job has a personalised model: name the node"
+    )
+    raise ConfigError(
+        f"{problem}; there are: {available}" if available else f"{problem}; there are none, and {MODELS_ON_NODES_HINT}"
+    )
 
 
 def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard:
@@ -110,16 +148,11 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
 
 
 def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
-    """Return the card if a Learner (a user's own training class) made the result and it is readable, else None.
+    """Return the card if a Learner made the result and it is readable, else None.
 
     Raises the same errors as `read_result_card`.
     """
     return _read_card_if(lambda card: card.learner is not msgspec.UNSET, path, supplied)
-
-
-def read_sums_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
-    """Do the same as `read_learner_card` for a model from sums."""
-    return _read_card_if(lambda card: is_from_sums(card.model), path, supplied)
 
 
 def read_detector_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:

@@ -19,7 +19,7 @@ from fog_coordinator.serving.rollout_candidate import _breaking_changes
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.onnx_sessions import runtime_session
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from support.cli import run as fogctl
 from support.machines import Trained, as_recording, cycling, hall, pump
 from support.sensors import START, FakeSensor, signature_of
@@ -176,7 +176,9 @@ def test_torch_the_bare_file_and_the_pushed_file_agree_with_serving(trained, tmp
         assert score.item() == pytest.approx(ask(trained.model, rows, "big")["score"])
     (scores,) = runtime_session(content).run(["score"], {"input": np.stack([window[:, -10:]] * 2)})
     assert scores == pytest.approx([ask(trained.model, window)["score"]] * 2)
-    assert ask(LocalModel("pushed", export_source(content)), window, "big") == ask(trained.model, window, "big")
+    assert ask(LocalModel.of_export("pushed", export_source(content)), window, "big") == ask(
+        trained.model, window, "big"
+    )
 
 
 def test_it_may_follow_a_model_with_longer_windows_and_fewer_outputs(trained):

@@ -33,9 +33,10 @@ from fog_learning.serving.inference.op_table import ShadowRequest
 from fog_learning.serving.inference.photo_answers import Box, pack_boxes, unpack_boxes
 from fog_learning.serving.loaded_detector import LoadedDetector
 from fog_learning.serving.runtime.model_ops import run_requests, shadow
-from fogctl.prediction.local_model import LocalModel
-from foglearn.prediction import input_arrays, predict
+from foglearn.answers.local_model import LocalModel
+from foglearn.prediction import input_arrays
 from support import detectors
+from support.answers import predict
 from support.spot_detector import GREEN, PADDED, RED, encoded, spot_files, spot_model, spots
 
 FITS = {
@@ -58,7 +59,7 @@ def pixels(model, file=PHOTO):
 
 
 def ask(model, rows):
-    return predict(model, input_arrays(rows, model.signature), "", 0.0)
+    return predict(model, input_arrays(rows, model.signature))
 
 
 def loaded(image=PADDED):
@@ -138,7 +139,7 @@ def test_a_photo_that_the_client_decodes_is_sent_small_and_answered_with_boxes(m
 def test_outputs_of_varying_length_and_further_inputs_serve_several_photos_in_a_request(graph):
     proto = onnx.load_from_string(graph())
     write_boxes_declaration(proto, {"classes": detectors.NAMES})
-    model = LocalModel("m", export_source(proto.SerializeToString()))
+    model = LocalModel.of_export("m", export_source(proto.SerializeToString()))
     files = [detectors.photo((600, 300), red=(60, 30, 300, 150), blue=(400, 200, 500, 280)), detectors.photo()]
     (red, blue), nothing = unpack_boxes(model.infer(photos(*files))[1].outputs)
     assert (red.name, blue.name, nothing) == ("red", "blue", [])

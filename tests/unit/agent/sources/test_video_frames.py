@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from io import BytesIO
+from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -20,7 +21,8 @@ from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.data.images.pixels import fit_image
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.media import file_rows
-from fogctl.prediction.video_answers import FrameModel, frame_answers
+from fog_learning.serving.inference.messages import InferAnswer
+from foglearn.answers.video import frame_answers
 from support.cameras import BLUE, GREEN, RED, has_colour, image_signature, plain_image, write_clip
 
 
@@ -194,6 +196,7 @@ def test_a_file_whose_metadata_is_not_utf_8_is_read(tmp_path):
 def test_fogctl_predict_reads_a_whole_file_with_this_release_of_pyav(tmp_path):
     signature = image_signature()
     (output,) = signature.outputs
-    model = FrameModel(signature, lambda *_: (array_tensor(output, np.ones((1, *output.shape[1:]), np.float32)),))
+    answer = InferAnswer((array_tensor(output, np.ones((1, *output.shape[1:]), np.float32)),), 1)
+    model = SimpleNamespace(signature=signature, infer=lambda _: ("", answer))
     source = SourceConfig(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 3)))
     assert len(list(frame_answers(model, source, None, None))) == 3

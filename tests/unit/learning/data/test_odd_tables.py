@@ -11,7 +11,7 @@ from fog_learning.data import DataError, Dataset, LoadOptions
 from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from fog_learning.data.tables.dataset import load_table_dataset, read_table_by_position
 from fog_learning.job.table_format import TableFormat
-from fogctl.prediction.request_rows import parse_table_format
+from foglearn.answers.files import parse_table_format
 
 ROWS = [f"{100.5 + row},{'ab'[row % 2]}" for row in range(20)]
 

@@ -26,15 +26,13 @@ from fog_learning.serving.export.graph import batched_value_info
 from fog_learning.serving.export.result import build_result_model
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
-from fogctl.prediction.box_options import BoxOptions
-from fogctl.prediction.local_model import LocalModel
-from fogctl.prediction.served_answers import served_answers
-from fogctl.prediction.video_answers import frame_answers, onnx_frame_model
-from fogctl.show.answers import answer_lines
 from fogctl.show.frames import _cells
-from foglearn.prediction import input_arrays, predict
+from foglearn.answers.local_model import LocalModel
+from foglearn.answers.video import frame_answers
+from foglearn.prediction import input_arrays
 from foglearn.pretrained import with_pretrained_base
 from support import predicting
+from support.answers import answers_of, lines_of, predict
 from support.cameras import TIMEOUT_S, started_camera, write_clip
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.sums_results import random_weights, result_bytes, sums_card, write_sums_result
@@ -72,7 +70,7 @@ def spot_detector(image=FITS["crop"]):
     model.proto.graph.input.append(batched_value_info("input", TensorProto.FLOAT, image.shape))
     pooling = helper.make_node("AveragePool", ["input"], [base.output_name], kernel_shape=[2, 2], strides=[2, 2])
     model.proto.graph.node.insert(0, pooling)
-    return LocalModel("spots", build_export_files(model))
+    return LocalModel.of_export("spots", build_export_files(model))
 
 
 @pytest.fixture(scope="module")
@@ -83,14 +81,14 @@ def detector():
 def test_the_export_states_its_threshold_and_the_defect_is_drawn_red(detector, tmp_path):
     assert detector.signature.anomaly_threshold > 0
     (tmp_path / "part.png").write_bytes(encoded(photo()))
-    served_answers(detector, [str(tmp_path / "part.png")], "", 0.0, box_options=BoxOptions(draw=tmp_path))
+    answers_of(detector, tmp_path / "part.png", draw=tmp_path)
     with Image.open(tmp_path / "part.boxes.jpg") as copy:
         assert copy.getpixel((300, 90)) == pytest.approx((255, 153, 153), abs=5)
         assert copy.getpixel((180, 180)) == (0, 0, 0)
 
 
 def outputs(model, rows):
-    return predict(model, input_arrays(rows, model.signature), "", 0.0).outputs
+    return predict(model, input_arrays(rows, model.signature)).outputs
 
 
 @pytest.mark.parametrize("fit", FITS)
@@ -135,9 +133,9 @@ def test_the_box_holds_the_worst_region_and_no_other(detector):
 def test_fogctl_names_the_place_of_each_anomaly(detector, tmp_path):
     (tmp_path / "bad.png").write_bytes(encoded(photo()))
     (tmp_path / "good.png").write_bytes(encoded(photo(False)))
-    found = served_answers(detector, [str(tmp_path)], "", 0.0)
+    found = answers_of(detector, tmp_path)
     assert found["answers"][0]["box"] == near(DEFECT) and found["anomalies"] == 1
-    header, bad, good, _ = answer_lines(found)
+    header, bad, good, _ = lines_of(detector, tmp_path)
     assert "where" in header.lower() and "%" not in good
     assert bad.endswith("55-70 % from the left, 25-50 % from the top")
 
@@ -164,7 +162,7 @@ def test_a_camera_and_a_video_give_the_box_in_the_whole_frame(detector, tmp_path
     with started_camera(video=clip, region=[0.4, 0.1, 0.9, 0.7], rate=100) as camera:
         (example,) = camera.examples(detector.signature, TIMEOUT_S, 1)
     assert event_box(detector, example) == near(DEFECT)
-    first, _ = frame_answers(onnx_frame_model(detector), SourceConfig(video=clip), None, None)
+    first, _ = frame_answers(detector, SourceConfig(video=clip), None, None)
     assert first["box"] == near(DEFECT)
     assert _cells(first)[-1].endswith("% from the top")
 

@@ -39,7 +39,7 @@ from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.training.learner import BOX_FORMS
 from fog_learning.validation.job_reader import job_from
 from fogctl.commands.registry import parse_declaration
-from fogctl.prediction.local_model import LocalModel
+from foglearn.answers.local_model import LocalModel
 from foglearn.declaration import Declaration
 from support import detectors
 from support.detectors import NAMES, SCORES, SIZE, ULTRALYTICS, Graph, photo, planted, yolo
@@ -58,7 +58,7 @@ RGB_ROWS = {"boxes": "rows", **NAMED}
 
 
 def pushed(content: bytes, file: Path = Path("/nowhere/m.onnx"), **declared) -> LocalModel:
-    return LocalModel("m", export_source(Declaration(**declared).apply_to(file, content)))
+    return LocalModel.of_export("m", export_source(Declaration(**declared).apply_to(file, content)))
 
 
 def find(model: LocalModel, *photos: bytes):
@@ -120,7 +120,7 @@ TOLD = {
 )
 def test_each_form_gives_the_boxes_in_the_photo_and_is_the_same_when_pushed_again(build, declared):
     files = export_source(Declaration(**declared).apply_to(Path("/nowhere/m.onnx"), build()))
-    model = LocalModel("m", files)
+    model = LocalModel.of_export("m", files)
     assert_finds_patches(model)
     assert (model.signature.classes, model.signature.detector.classes) == ((), NAMES)
     assert export_source(files.full_model_bytes).export.signature == model.signature
@@ -163,7 +163,7 @@ def test_a_recognised_detector_takes_and_gives_the_tensors_of_its_graph():
     files = export_source(content)
     assert files.full_model_bytes == content
     pixels = np.random.default_rng(0).integers(0, 256, (2, 3, 20, 30)).astype(np.float32)
-    _, answer = LocalModel("m", files).infer([array_tensor(files.export.signature.inputs[0], pixels)])
+    _, answer = LocalModel.of_export("m", files).infer([array_tensor(files.export.signature.inputs[0], pixels)])
     assert np.array_equal(tensor_array(answer.outputs[0]), ProbeSession(content).run({"images": pixels})[0])
 
 
@@ -558,7 +558,9 @@ class Head(torch.nn.Module):
 
 
 def learner_model(module, example, **declared) -> LocalModel:
-    return LocalModel("m", write_and_check_export(partial(write, Given(module, example, **declared), {}, initial=True)))
+    return LocalModel.of_export(
+        "m", write_and_check_export(partial(write, Given(module, example, **declared), {}, initial=True))
+    )
 
 
 def test_a_learner_declares_a_detector():

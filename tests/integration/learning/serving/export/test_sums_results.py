@@ -19,9 +19,10 @@ from fog_learning.models import resolve_model
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of
 from fog_learning.serving.export.source import export_source
-from fogctl.prediction.local_model import LocalModel
-from foglearn.prediction import input_arrays, predict
+from foglearn.answers.local_model import LocalModel
+from foglearn.prediction import input_arrays
 from support import predicting
+from support.answers import predict
 from support.cli import data_of, error_of, run
 from support.sums_results import random_weights, result_bytes, sums_card, write_sums_result
 
@@ -36,8 +37,8 @@ KINDS = {
 
 
 def served(card, rows, weights=None):
-    model = LocalModel("j", export_source(result_bytes(card, weights)))
-    return predict(model, input_arrays(rows, model.signature), "", 0.0)
+    model = LocalModel.of_export("j", export_source(result_bytes(card, weights)))
+    return predict(model, input_arrays(rows, model.signature))
 
 
 def expected(card, scaled, weights=None):

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.baselines import MACHINE_INPUT
-from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import format_list, printable
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
 from foglearn.prediction import ServedModel
@@ -17,16 +16,14 @@ class NamedCamera:
 
     def __init__(self, model: ServedModel, name: str) -> None:
         self._model, self._name = model, name
-        self.route, self.signature = model.route, model.signature
+        self.route, self.signature, self.signature_of = model.route, model.signature, model.signature_of
+        self.request_bytes = model.request_bytes
         baselines = model.signature.baselines
         if not baselines:
             raise ConfigError("--machine needs the model `baseline`; leave it out")
         if not baselines.number_of(name):
             names = format_list([printable(each) for each in baselines.numbers if each]) or "none by name"
             raise ConfigError(f"--machine: {printable(name)} does not name one camera; the model has learned {names}")
-
-    def signature_of(self, version: int) -> Signature:
-        return self._model.signature_of(version)
 
     def infer(
         self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0

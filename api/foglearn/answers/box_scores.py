@@ -12,7 +12,6 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.boxes import named_boxes, with_min_score
@@ -27,13 +26,9 @@ class DetectorFromScore:
     """A ServedModel that takes photos, and whose answers have at least the boxes from `min_score` on."""
 
     def __init__(self, model: ServedModel, min_score: float) -> None:
-        self._model = model
-        self._min_score = min_score
-        self.route = model.route
-        self.signature = model.signature
-
-    def signature_of(self, version: int) -> Signature:
-        return self._model.signature_of(version)
+        self._model, self._min_score = model, min_score
+        self.route, self.signature, self.signature_of = model.route, model.signature, model.signature_of
+        self.request_bytes = model.request_bytes
 
     def infer(
         self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0

@@ -9,13 +9,14 @@ from contextlib import suppress
 from functools import cache
 from itertools import count
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.text import printable
 from fog_learning.data.images.pixels import BadImage, load_upright_and_size, open_image
-from fogctl.prediction.heat_map import HeatMap, draw_heat_map
+from foglearn.answers.heat_map import HeatMap, draw_heat_map, heat_map_of
+from foglearn.prediction import Prediction
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -53,6 +54,38 @@ class MarkedPhoto(NamedTuple):
     source: Path | bytes
     marks: Sequence[Mark]
     heat_map: HeatMap | None = None
+
+
+def draw_answers(
+    answers: Sequence[dict[str, Any]], sources: Sequence[Path | bytes], prediction: Prediction, folder: Path
+) -> list[str]:
+    """Draw the answers of a detector or a defect model, give each its copy as `drawing`, and return notes."""
+    signature = prediction.signature
+    assert signature and signature.accepted_image
+    photos = [
+        MarkedPhoto(
+            answer["row"],
+            source,
+            _marks(answer, prediction.classes),
+            None if signature.detector else heat_map_of(signature, prediction.outputs, row),
+        )
+        for row, (answer, source) in enumerate(zip(answers, sources, strict=True))
+    ]
+    paths = write_copies(folder.expanduser(), photos, signature.accepted_image, in_fractions=not signature.detector)
+    for answer, path in zip(answers, paths, strict=True):
+        answer["drawing"] = str(path)
+    return [*font_notes(photos), f"wrote {len(paths)} marked {'copy' if len(paths) == 1 else 'copies'} to {folder}"]
+
+
+def _marks(answer: dict[str, Any], classes: Sequence[str]) -> list[Mark]:
+    if "boxes" in answer:
+        return [
+            Mark(box["class"], classes.index(box["class"]), f"{box['score']:.2f}", box["box"])
+            for box in answer["boxes"]
+        ]
+    left, top, right, bottom = answer["box"]
+    has_defect = answer["anomaly"] and left <= right and top <= bottom
+    return [Mark("anomaly", 0, f"{answer['score']:.4g}", answer["box"])] if has_defect else []
 
 
 def write_copies(

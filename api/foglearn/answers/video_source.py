@@ -8,12 +8,14 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
-from fog_agent.shared.source_config import SourceConfig
 from fog_common.errors import ConfigError
 from fog_common.system.credentials import read_credential
+
+if TYPE_CHECKING:
+    from fog_agent.shared.source_config import SourceConfig
 
 VIDEO_SUFFIXES: Final = (
     *(".3gp", ".asf", ".avi", ".dav", ".flv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts"),
@@ -47,6 +49,8 @@ def refuse_videos(arguments: Sequence[str]) -> None:
 
 def video_source(arguments: Sequence[str], password_file: str, parts: bool = False) -> SourceConfig:
     """Return the source that the arguments name, with the password in its address. Raises ConfigError."""
+    from fog_agent.shared.source_config import SourceConfig
+
     if len(arguments) > 1:
         raise ConfigError("give one video or camera, and no other file")
     (argument,) = arguments
