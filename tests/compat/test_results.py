@@ -211,7 +211,7 @@ def test_predict_takes_a_table_as_version_1_did_and_says_what_it_lacks(
     )
     np.testing.assert_allclose([[*row["scores"].values()] for row in found["answers"]], scores, atol=1e-5)
     assert found["accuracy"] is None
-    assert "no column names" in notes
+    assert "does not name its columns" in notes
     assert "no class names" in notes
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fog_common.cli import json_envelope
 from fog_common.wire.data.anomalies import STANDARD_OUTPUTS
 from fog_common.wire.data.baselines import MACHINE_OUTPUT
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_count, printable
 from fogctl.show.alarms import alarm_lines
 from fogctl.show.answer_csv import BOX_COLUMNS, alarm_columns, answer_columns, box_cells, causes_text, print_csv
 from fogctl.show.answer_table import LongTable, Row
@@ -104,7 +104,7 @@ def _footer_lines(report: dict[str, Any]) -> Iterator[str]:
         if report.get(name) is not None:
             yield f"{name} {format_number(report[name])} on {report['labelled']} {unit}"
     if "counts" in report:
-        yield printable(f"{counts_text(report['counts'])} in {rows} {'photo' if rows == 1 else 'photos'}", 2000)
+        yield printable(f"{counts_text(report['counts'])} in {format_count(rows, 'photo')}", 2000)
     if "anomalies" in report:
         yield f"{report['anomalies']} of {rows} samples are anomalies"
     if order := report["column_order"]:

@@ -176,5 +176,5 @@ def test_a_mark_of_a_missing_value_is_refused_if_nothing_can_be_filled_in(tmp_pa
     for rows in (torch.tensor([row]), dict(zip(PUMP.features, row, strict=True))):
         with pytest.raises(ValueError, match=r"column speed.*missing"):
             model.loaded(rows)
-    with pytest.raises(ConfigError, match="column speed"):
+    with pytest.raises(ConfigError, match=r"column .speed"):
         by_file(model, "a.json", json.dumps([row]))
