@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Final
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -19,4 +20,11 @@ def iso_time(seconds: float) -> str:
 
 
 def iso_now() -> str:
-    return iso_time(time.time())
+    seconds, milliseconds = divmod(round(time.time() * 1000), 1000)
+    return f"{_iso_second(seconds)}.{milliseconds:03}Z"
+
+
+@lru_cache(maxsize=1)
+def _iso_second(seconds: int) -> str:
+    """Each flat answer asks for the time, and most are in the same second as the last."""
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))

@@ -11,6 +11,7 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable
+from functools import lru_cache
 from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
@@ -263,9 +264,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         if (method := parser.get_method().decode()) == "CONNECT":
             raise HttpError("unsupported", "this server is no proxy", 405)
         if not parser.should_upgrade():
-            path = unquote(parse_url(self._url).path.decode("ascii"))
             keeps_alive = parser.should_keep_alive() and parser.get_http_version() == "1.1"
-            self._requests.append(HttpRequest(method, path, dict(self._headers), keeps_alive))
+            self._requests.append(HttpRequest(method, _path_of(self._url), dict(self._headers), keeps_alive))
 
     def on_body(self, body: bytes) -> None:
         self._header_bytes = 0
@@ -279,6 +279,11 @@ class HttpConnection(asyncio.BufferedProtocol):
 
 def closing_response(error: HttpError) -> bytes:
     return error_response(error).head(keeps_alive=False) + error.body
+
+
+@lru_cache(maxsize=16)
+def _path_of(url: bytes) -> str:
+    return unquote(parse_url(url).path.decode("ascii"))
 
 
 def _request_parser(connection: HttpConnection) -> HttpRequestParser:

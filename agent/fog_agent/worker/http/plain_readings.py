@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from codecs import BOM_UTF8
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Raw
@@ -30,8 +30,10 @@ _NOT_A_CELL: Final = object()
 class PlainReadings(NamedTuple):
     inputs: list[tuple[TensorSpec, tuple[ServedColumn, ...]]]
     """Each input of the model, with its columns."""
-    cells: dict[str, Sequence[object]]
-    """The values of each of the model's columns, one for each reading."""
+    names: list[str]
+    """The names of all those columns."""
+    cells: Sequence[Any]
+    """The values of these columns, for one reading after the other."""
     id: str
     is_list: bool
 
@@ -79,12 +81,11 @@ def parse_plain_readings(body: bytes, signature: Signature) -> PlainReadings | N
                 f"{subject} has no column {format_names(missing)}, which the model takes; "
                 'send a key for each column, or {"inputs": […]} as in `fogctl docs protocols`',
             )
-    values = _cells([reading[name] for reading in readings for name in names])
-    cells = {name: values[index :: len(names)] for index, name in enumerate(names)}
+    cells = _cells([reading[name] for reading in readings for name in names])
     if isinstance(content, list):
-        return PlainReadings(inputs, cells, id="", is_list=True)
+        return PlainReadings(inputs, names, cells, id="", is_list=True)
     request_id = _cells([content["id"]])[0] if "id" in content and "id" not in names else None
-    return PlainReadings(inputs, cells, str(request_id) if type(request_id) in (str, int) else "", is_list=False)
+    return PlainReadings(inputs, names, cells, str(request_id) if type(request_id) in (str, int) else "", is_list=False)
 
 
 def _decode(body: bytes) -> dict[str, Raw] | list[dict[str, Raw]] | None:

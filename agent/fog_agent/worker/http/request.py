@@ -47,6 +47,7 @@ from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
     MAX_TEXTS,
     InferTensor,
+    InferTensors,
     pack_bytes,
     pack_texts,
     tensor_bytes,
@@ -82,14 +83,7 @@ def _join_columns(
                 f"but {columns[0].name!r} has {list(sent[0].shape)}"
             )
     rows, *cell_shape = shape  # a cell is the part of one column that belongs to one row
-    by_column = [each.values for each in sent]
-    are_plain_numbers = (
-        spec.datatype.startswith("FP")
-        and {column.kind for column in columns} == {"number"}
-        and set(map(type, chain.from_iterable(by_column))) <= {float, int}
-    )
-    if not are_plain_numbers:
-        by_column = list(map(convert_cells, by_column, columns))
+    by_column = [convert_cells(each.values, column) for column, each in zip(columns, sent, strict=True)]
     cells: Iterable[Sequence[Any]] = zip(*by_column, strict=True)
     if (size := prod(cell_shape)) > 1:
         cells = (values[start : start + size] for start in range(0, rows * size, size) for values in by_column)
@@ -110,7 +104,7 @@ def _checked_column_shape(spec: TensorSpec, name: str, request_shape: tuple[int,
     return shape
 
 
-def _pack_values(spec: TensorSpec, values: list[float | str]) -> bytes:
+def _pack_values(spec: TensorSpec, values: Sequence[float | str]) -> bytes:
     if spec.datatype == "BYTES":
         return pack_texts(map(str, values))
     if not spec.datatype.startswith("FP"):
@@ -233,7 +227,7 @@ def parse_request(
         HttpError: The request is invalid (400) or too large (413). The message never quotes a tensor's value.
     """
     takes_strings = signature is not None and (
-        signature.text or any(spec.datatype == "BYTES" for spec in signature.inputs)
+        signature.text or "BYTES" in [spec.datatype for spec in signature.inputs]
     )
     require_memory("the request", len(body) * (STRING_COPIES if takes_strings else BODY_COPIES))
     if (
@@ -313,26 +307,37 @@ def parse_request(
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
         _check_window_length(signature, columns.values())
-        inputs[:0] = _joined_inputs(column_inputs(signature), columns)  # these come first among the model's inputs
+        try:
+            # The inputs that consist of columns come first among the model's inputs.
+            inputs[:0] = [_join_columns(*each, columns) for each in column_inputs(signature)]
+        except ValueError as error:
+            raise _bad_input_error(str(error)) from None
     if offset < len(body):
         raise _bad_input_error(f"the body has {len(body) - offset} bytes more than the binary_data_size of its inputs")
-    parameters = request.parameters or {}
-    binary = parameters.get("binary_data_output", False)
-    if not isinstance(binary, bool):
-        raise _bad_input_error("parameter binary_data_output must be true or false")
-    # `timeout` is in microseconds.
-    deadline_s = (
-        _non_negative_parameter(parameters, "deadline_s") or _non_negative_parameter(parameters, "timeout") / 1e6
-    )
+    binary, deadline_s = _options(request.parameters) if request.parameters else (False, 0.0)
     return ParsedRequest(
         tuple(inputs),
         request.id or "",
-        parameters,
+        request.parameters or {},
         _requested_outputs(request, binary),
         binary,
         deadline_s,
         bool(column_names),
     )
+
+
+def _options(parameters: HttpParameters) -> tuple[bool, float]:
+    """Return whether the outputs are wanted as binary data, and the deadline in seconds or 0."""
+    binary = parameters.get("binary_data_output", False)
+    if not isinstance(binary, bool):
+        raise _bad_input_error("parameter binary_data_output must be true or false")
+    for name, per_second in (("deadline_s", 1), ("timeout", 1e6)):
+        value = parameters.get(name, 0)
+        if isinstance(value, bool) or not isinstance(value, (int, float)) or value < 0:
+            raise _bad_input_error(f"parameter {name} must be a number from 0")
+        if value:
+            return binary, min(value, MAX_SAFE_INTEGER) / per_second
+    return binary, 0.0
 
 
 def _check_window_length(signature: Signature, columns: Iterable[RequestColumn]) -> None:
@@ -346,20 +351,21 @@ def _check_window_length(signature: Signature, columns: Iterable[RequestColumn])
 
 
 def _plain_request(readings: PlainReadings, limit_bytes: int) -> ParsedRequest:
-    columns = {name: RequestColumn((len(cells),), cells) for name, cells in readings.cells.items()}
-    inputs = tuple(_joined_inputs(readings.inputs, columns))
+    names, cells, (spec, columns) = readings.names, readings.cells, readings.inputs[0]
+    rows = len(cells) // len(names)
+    inputs: InferTensors
+    are_numbers = {column.kind for column in columns} == {"number"} and set(map(type, cells)) <= {float, int}
+    try:
+        if are_numbers and spec.shape == (-1, len(names)) and spec.datatype.startswith("FP"):  # nothing to convert
+            inputs = (InferTensor(spec.name, spec.datatype, (rows, len(names)), _pack_values(spec, cells)),)
+        else:
+            by_name = {name: RequestColumn((rows,), cells[index :: len(names)]) for index, name in enumerate(names)}
+            inputs = tuple(_join_columns(*each, by_name) for each in readings.inputs)
+    except ValueError as error:
+        raise _bad_input_error(str(error)) from None
     if tensor_bytes(inputs) > limit_bytes:
         raise HttpError("too_large", f"the readings need more than {limit_bytes} bytes; send fewer at a time")
     return ParsedRequest(inputs, readings.id, has_named_columns=True, flat=True, is_list=readings.is_list)
-
-
-def _joined_inputs(
-    inputs: Iterable[tuple[TensorSpec, Sequence[ServedColumn]]], request_columns: Mapping[str, RequestColumn]
-) -> list[InferTensor]:
-    try:
-        return [_join_columns(spec, columns, request_columns) for spec, columns in inputs]
-    except ValueError as error:
-        raise _bad_input_error(str(error)) from None
 
 
 def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
@@ -501,13 +507,6 @@ def _requested_outputs(request: _Request, binary: bool) -> dict[str, bool]:
             )
         outputs[output.name] = binary if parameters.binary_data is None else parameters.binary_data
     return outputs
-
-
-def _non_negative_parameter(parameters: HttpParameters, name: str) -> float:
-    value = parameters.get(name, 0)
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or value < 0:
-        raise _bad_input_error(f"parameter {name} must be a number from 0")
-    return float(min(value, MAX_SAFE_INTEGER))
 
 
 def _bad_input_error(reason: str) -> HttpError:

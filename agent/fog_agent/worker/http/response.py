@@ -187,4 +187,4 @@ def _response_bytes(signature: Signature, tensors: dict[str, InferTensor], reque
 def _has_class_output(signature: Signature) -> bool:
     if signature.detector:
         return False
-    return is_classifier(signature) and all(spec.name != CLASS_OUTPUT for spec in signature.outputs)
+    return is_classifier(signature) and CLASS_OUTPUT not in [spec.name for spec in signature.outputs]

@@ -181,4 +181,4 @@ MESSAGES: Final = (InferRequest, InferAnswer, InferRefusal)
 
 
 def tensor_bytes(tensors: InferTensors) -> int:
-    return sum(len(tensor.data) for tensor in tensors)
+    return sum([len(tensor.data) for tensor in tensors])  # a generator costs a request more
