@@ -8,19 +8,20 @@ import statistics
 import subprocess
 import time
 from typing import Final, Literal, TypeAlias
+from urllib.parse import urlsplit
 
 import numpy as np
 import psutil
 
 from bench.commands.inputs import TABLE_COLUMNS, table_values
 from bench.commands.site import PLAIN, Cost, Site
-from bench.serving.clients import build_http_request, http_loop
+from bench.serving.clients import TIMEOUT_S, build_http_request, is_complete
 from bench.small_node import meters
 from fog_common.system.ports import free_port
 
 Form: TypeAlias = Literal["json", "named", "binary"]
-TURNS: Final = 9
-REQUESTS: Final = 400
+TURNS: Final = 31
+REQUESTS: Final = 100
 """The requests of a turn. The two servers take turns, and the median turn counts."""
 
 
@@ -62,11 +63,16 @@ def _request(model: str, form: Form, rows: int) -> bytes:
 def _turn(url: str, processes: list[psutil.Process], request: bytes, keep_alive: bool) -> float:
     """Return the CPU seconds of the processes for one request."""
     before_s = meters.cpu_s(processes)
-    count = 0
-    while count < REQUESTS:
-        latencies, _ = http_loop(url, request, 1, 0.2 if keep_alive else 0.0)
-        count += len(latencies)
-    return (meters.cpu_s(processes) - before_s) / count
+    for _ in range(1 if keep_alive else REQUESTS):
+        with socket.create_connection(("127.0.0.1", urlsplit(url).port), TIMEOUT_S) as connection:
+            for _ in range(REQUESTS if keep_alive else 1):
+                connection.sendall(request)
+                response = b""
+                while not is_complete(response):
+                    if not (chunk := connection.recv(1 << 16)):
+                        raise SystemExit(f"{url} has closed a connection")
+                    response += chunk
+    return (meters.cpu_s(processes) - before_s) / REQUESTS
 
 
 def _wait_for_port(server: subprocess.Popen[bytes], port: int) -> None:

@@ -69,7 +69,7 @@ def http_loop(
                 if not chunk:
                     raise SystemExit(f"bench: {url} has closed a connection")
                 received[connection] += chunk
-                if _is_complete(received[connection]):
+                if is_complete(received[connection]):
                     now = time.perf_counter()
                     latencies.append(now - sent_at.pop(connection))
                     if now < started_at + seconds:
@@ -79,7 +79,7 @@ def http_loop(
         return latencies, len(latencies) / (time.perf_counter() - started_at)
 
 
-def _is_complete(response: bytes) -> bool:
+def is_complete(response: bytes) -> bool:
     header = _RESPONSE_HEADER.match(response)
     if header is None or len(response) < header.end() + int(header[2]):
         return False

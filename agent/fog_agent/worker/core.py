@@ -49,6 +49,7 @@ from fog_common.energy.model import EnergyBreakdown
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Compute, LogError, Persist, ReportChanged, SubscribeBroadcasts
 from fog_common.runtime.host.host import Host
+from fog_common.runtime.host.stepping import RunAtOnce
 from fog_common.runtime.machine import Metrics
 from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.frame_sizes import LinkRates
@@ -331,12 +332,12 @@ class WorkerCore:
         self._effects.append(Connect(tuple(topics.inbox_filters(setup.fleet, setup.site, setup.node, host.me.kind))))
         self._apply_placement(now, host)
 
-    def on_request(self, now: float, request_id: int, message: Any) -> None:
+    def on_request(self, now: float, request_id: int, message: Any, run_at_once: RunAtOnce | None = None) -> None:
         """Handle a local inference request. Its reply is a Respond effect with the same `request_id`."""
         if self.host is None:
             self._effects.append(Respond(request_id, None))
         else:
-            self.host.on_request(now, request_id, message)
+            self.host.on_request(now, request_id, message, run_at_once=run_at_once)
 
     def on_feedback_reply(self, device: str, reply: bytes) -> None:
         """Send a device the reply to its feedback, the true labels that the shell got in a SubmitLabels effect."""

@@ -35,6 +35,8 @@ class InlineRunner(NamedTuple):
     call_soon: CallSoon
     max_op_s: float = MAX_INLINE_S
     runs_follow_up_ops: bool = True
+    at_once: bool = False
+    """Whether a request's op may run before its submission returns, because no other request could join a batch."""
 
 
 class OpExecutor:
@@ -45,7 +47,7 @@ class OpExecutor:
         run: Callable[[Compute], OpSucceeded | OpErrored],
         on_end: Callable[[OpSucceeded | OpErrored, InlineRunner | None], None],
     ) -> None:
-        """`run` computes an op, and `on_end` receives its outcome. Both are called without the worker's lock."""
+        """`run` computes an op, and `on_end` receives the outcome of one that was `put`, without the worker's lock."""
         self._run = run
         self._on_end = on_end
         self._queues: dict[bool, OpQueue] = {}
@@ -61,12 +63,7 @@ class OpExecutor:
         `inline_runner` is the current thread, if it may run the op itself. Pass it only for a task that has one
         ordinary op at a time.
         """
-        # The time per FLOP is known only for the inputs of the last timed op. An op that declares no FLOPs is queued.
-        if (
-            inline_runner is not None
-            and compute.refs == self._timed_refs
-            and 0 < _flops(compute) * self._seconds_per_flop <= inline_runner.max_op_s
-        ):
+        if inline_runner is not None and self.is_quick(compute, inline_runner.max_op_s):
             follow_up_runner = inline_runner if inline_runner.runs_follow_up_ops else None
             inline_runner.call_soon(partial(self._execute, compute, follow_up_runner))
             return
@@ -75,6 +72,10 @@ class OpExecutor:
             name = "aside" if compute.concurrent else "ops"
             start_thread(name, self._drain_queue, queue)
         queue.put(compute)
+
+    def is_quick(self, compute: Compute, max_s: float = MAX_INLINE_S) -> bool:
+        """The time per FLOP is known only for the inputs of the last timed op, and an op may declare no FLOPs."""
+        return compute.refs == self._timed_refs and 0 < _flops(compute) * self._seconds_per_flop <= max_s
 
     def withdraw(self, serial: int) -> Compute | None:
         """Remove and return the op with this serial number. Return None if it is not waiting in a queue."""
@@ -92,6 +93,10 @@ class OpExecutor:
             self._execute(compute, None)
 
     def _execute(self, compute: Compute, inline_runner: InlineRunner | None) -> None:
+        self._on_end(self.run(compute), inline_runner)
+
+    def run(self, compute: Compute) -> OpSucceeded | OpErrored:
+        """Run an op on this thread, and learn from its duration."""
         outcome = self._run(compute)
         if isinstance(outcome, OpSucceeded) and REUSED_METRIC not in outcome.metrics and (flops := _flops(compute)):
             # The estimate falls at once but rises slowly. Otherwise the fixed cost of one small op would make a full
@@ -99,7 +104,7 @@ class OpExecutor:
             upper_bound = 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf
             self._seconds_per_flop = min(outcome.seconds / flops, upper_bound)
             self._timed_refs = compute.refs
-        self._on_end(outcome, inline_runner)
+        return outcome
 
 
 def _flops(compute: Compute) -> float:

@@ -96,6 +96,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.runtime.effects import Compute, Persist, WithdrawCompute
 from fog_common.runtime.host.host import Host
+from fog_common.runtime.machine import OpCompleted
 from fog_common.runtime.personalised_models import KEEP_MODEL_OP
 from fog_common.runtime.serving_events import RequestReceived, Respond, ServedVersions
 from fog_common.system import child_process
@@ -331,7 +332,8 @@ class Worker:
             core.on_link(link, self._max_bytes_per_s)
         match item:
             case RequestReceived(request_id, message):
-                core.on_request(now, request_id, message)
+                at_once = inline_runner is not None and inline_runner.at_once
+                core.on_request(now, request_id, message, self._run_at_once if at_once else None)
             case Received() | Connected() | SubscriptionDenied() | Disconnected():
                 core.on_bus(now, item)
             case Assign(desired):
@@ -762,6 +764,20 @@ class Worker:
         with self._core_lock:
             self.core.host.on_op_started(compute)
 
+    def _run_at_once(self, compute: Compute) -> OpCompleted | None:
+        """Answer a request under the core's lock, which spares it a second pass through core and host (ADR 32).
+
+        An accelerator may hang, so it gets no such op. An op that fails is queued as usual, which reports its error.
+        """
+        providers = getattr(self._prepared and self._prepared.backend, "providers", None)
+        if compute.op != "infer" or (providers and providers.usable) or not self._op_executor.is_quick(compute):
+            return None
+        outcome = self._op_executor.run(compute)
+        if isinstance(outcome, OpErrored):
+            return None
+        self.core.metrics.record_op(compute, None, outcome.seconds)
+        return OpCompleted(compute.tag, {}, outcome.metrics, outcome.seconds, outcome.outputs["result"])
+
     def _run_op(self, compute: Compute) -> OpSucceeded | OpErrored:
         release_spare_buffer()  # frees memory that was kept for reuse, since the op allocates its own
         host = self.core.host
@@ -799,7 +815,7 @@ class Worker:
             return OpErrored(compute, problem)
         finally:
             # A part of a cut model is chosen to fill its node, which leaves no room for the gaps in its heap.
-            is_cut = self._setup.memory_bytes and method_of(prepared.job).segments is not None
+            is_cut = self.monitor is None and self._setup.memory_bytes and method_of(prepared.job).segments is not None
             if is_cut and child_process.resident_bytes(os.getpid()) > TRIM_ABOVE_SHARE * self._setup.memory_bytes:
                 return_freed_memory()
             busy_s = clock() - started_at

@@ -275,13 +275,7 @@ class InferenceApp:
                 with contextlib.suppress(RuntimeError):  # the server has closed
                     loop.call_soon_threadsafe(self._deliver_replies)
 
-        # The worker may run a quick batch on this thread instead of waking another. It does so in the loop's next
-        # turn, so that other requests can queue up for a batch, or at once if there are none.
-        due_ops: list[Callable[[], None]] = []
-        runner = InlineRunner(due_ops.append, runs_follow_up_ops=False) if is_alone else InlineRunner(loop.call_soon)
-        self._worker.submit_request(request, on_reply, runner)
-        for run_op in due_ops:
-            run_op()
+        self._worker.submit_request(request, on_reply, InlineRunner(loop.call_soon, at_once=is_alone))
         return future
 
     def _deliver_replies(self) -> None:

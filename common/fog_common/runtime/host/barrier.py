@@ -13,7 +13,7 @@ import msgspec
 
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.record import CheckpointRecord, empty_record
-from fog_common.runtime.effects import Compute, Persist, SafeLabelNotice, WithdrawCompute
+from fog_common.runtime.effects import Persist, SafeLabelNotice, WithdrawCompute
 from fog_common.runtime.host.outbound import OutboundRouter
 from fog_common.runtime.host.serving import ServingHandler
 from fog_common.runtime.host.state import HostState
@@ -106,22 +106,8 @@ class CheckpointBarrier:
                     else:
                         self._outbound.perform(now, task, command)
                 case RunOp():
-                    serial = host_state.next_serial()
-                    compute = Compute(
-                        serial,
-                        task.peer.task,
-                        task.epoch,  # tells this start of the task from earlier ones
-                        command.tag,
-                        command.op,
-                        command.refs,
-                        command.numbers,  # the op's scalar parameters
-                        command.into,  # the handles that receive its outputs
-                    )
-                    if isinstance(command, RunOpWithArgument):
-                        compute = msgspec.structs.replace(
-                            compute, argument=command.argument, concurrent=command.concurrent
-                        )
-                    task.running_ops[serial] = compute
+                    compute = task.compute_for(command, host_state.next_serial())
+                    task.running_ops[compute.serial] = compute
                     host_state.emit(compute)
                 case Respond() | ServedVersions():  # the commands of a task that serves a model
                     self._serving.perform(command)

@@ -46,7 +46,7 @@ from fog_common.runtime.host.outbound import OutboundRouter
 from fog_common.runtime.host.placement_changes import PlacementHandler
 from fog_common.runtime.host.serving import ServingHandler
 from fog_common.runtime.host.state import RETRYABLE_REFUSALS, HostState
-from fog_common.runtime.host.stepping import MachineStepper
+from fog_common.runtime.host.stepping import MachineStepper, RunAtOnce
 from fog_common.runtime.machine import Blob, Machine, Metrics, Nearby, OpCompleted, OpFailed, Peer, Ref, TimerFired
 from fog_common.runtime.placement_table import PlacementTable
 from fog_common.runtime.ref_traversal import refs_in
@@ -253,13 +253,15 @@ class Host:
         host_state.mark_report_changed(urgent=True)
         self._run_until_idle(now)
 
-    def on_request(self, now: float, request_id: int, message: Any, user: str = "") -> None:
+    def on_request(
+        self, now: float, request_id: int, message: Any, user: str = "", run_at_once: RunAtOnce | None = None
+    ) -> None:
         """Pass a local inference request to the serving task.
 
         `request_id` must be unique. `user` is the device that sent the request, and is empty for an HTTP client.
         """
         self._serving.on_request(request_id, message, user)
-        self._run_until_idle(now)
+        self._run_until_idle(now, run_at_once)
 
     def on_stop(self, now: float) -> None:
         """Prepare for the worker's end: write a deferred checkpoint, and let a serving task answer its requests."""
@@ -509,7 +511,7 @@ class Host:
 
     # -- event loop ------------------------------------------------------------------------
 
-    def _run_until_idle(self, now: float) -> None:
+    def _run_until_idle(self, now: float, run_at_once: RunAtOnce | None = None) -> None:
         """Handle messages and events until none is left, then collect garbage if that is worthwhile."""
         host_state = self._host_state
         sent_before_checkpoint = False
@@ -529,7 +531,7 @@ class Host:
                 continue
             host_state.event_log.record(now, type(event).__name__, name, event)
             writes_before = task.writes_begun
-            self._stepper.step(now, task, event)
+            self._stepper.step(now, task, event, run_at_once)
             # Values that were sent before a checkpoint should be freed now, not when its write has finished.
             if task.writes_begun > writes_before and not task.held_commands:
                 sent_before_checkpoint = True

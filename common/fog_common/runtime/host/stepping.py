@@ -13,14 +13,19 @@ depends on the event:
 
 from __future__ import annotations
 
-from fog_common.runtime.effects import LogError
+from collections.abc import Callable
+
+from fog_common.runtime.effects import Compute, LogError
 from fog_common.runtime.host.barrier import CheckpointBarrier
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.host.task import RunningTask
-from fog_common.runtime.machine import Command, Delivered, Event, Finish, OpCompleted, OpFailed
+from fog_common.runtime.machine import Command, Delivered, Event, Finish, OpCompleted, OpFailed, RunOp
 from fog_common.runtime.personalised_models import CollectionMessage, ModelProvider
 from fog_common.runtime.serving_events import RequestReceived, Respond
 from fog_common.wire.text import printable
+
+RunAtOnce = Callable[[Compute], OpCompleted | None]
+"""Runs an op within the step that asks only for it, or returns None to have it queued as usual."""
 
 
 class MachineStepper:
@@ -33,7 +38,7 @@ class MachineStepper:
         self._host_state = host_state
         self._barrier = barrier
 
-    def step(self, now: float, task: RunningTask, event: Event) -> None:
+    def step(self, now: float, task: RunningTask, event: Event, run_at_once: RunAtOnce | None = None) -> None:
         """Give the event to the task's machine and perform its commands.
 
         `now` is the host's time. The machine gets job time instead, a clock that is stored in its checkpoints.
@@ -48,6 +53,10 @@ class MachineStepper:
             self._undo_step(now, task, event, error)
             return
         task.replay_log.record_step(task.machine, event, job_now)
+        only_op = commands[0] if len(commands) == 1 else None
+        if run_at_once and isinstance(only_op, RunOp) and (completed := run_at_once(task.compute_for(only_op, 0))):
+            self.step(now + completed.seconds, task, completed)
+            return
         try:
             self._barrier.perform(now, task, commands)
         except Exception as error:  # some commands may have been performed, so the step cannot be undone

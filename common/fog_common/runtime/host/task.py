@@ -15,7 +15,19 @@ from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
 from fog_common.runtime.checkpoints.record import CheckpointRecord, decoder_of
 from fog_common.runtime.checkpoints.spool import Spool
 from fog_common.runtime.effects import Compute
-from fog_common.runtime.machine import Broadcast, Delivered, Event, Finish, Machine, OpCompleted, Peer, RollBack, Send
+from fog_common.runtime.machine import (
+    Broadcast,
+    Delivered,
+    Event,
+    Finish,
+    Machine,
+    OpCompleted,
+    Peer,
+    RollBack,
+    RunOp,
+    RunOpWithArgument,
+    Send,
+)
 from fog_common.runtime.personalised_models import ModelCollector, ModelProvider
 from fog_common.runtime.serving_events import RequestReceived
 
@@ -115,6 +127,10 @@ class RunningTask:
         self.failure_reason = ""
         self.pending_rollback: RollBack | None = None
         """The command to go back to an earlier checkpoint, if the machine has just returned one."""
+
+    def compute_for(self, op: RunOp, serial: int) -> Compute:
+        further = (op.argument, op.concurrent) if isinstance(op, RunOpWithArgument) else ()
+        return Compute(serial, self.peer.task, self.epoch, op.tag, op.op, op.refs, op.numbers, op.into, *further)
 
     def job_now(self, now: float) -> float:
         return max(0.0, now - self.time_origin)

@@ -136,8 +136,8 @@ def test_a_quick_batch_runs_at_once_unless_another_request_is_open(monkeypatch):
         echo, runs_at_once = served.submit_request, []
 
         def submit_request(request, on_reply, runner):
-            runs_at_once.append(not runner.runs_follow_up_ops)
-            runner.call_soon(lambda: echo(request, on_reply))
+            runs_at_once.append(runner.at_once)
+            echo(request, on_reply)
 
         monkeypatch.setattr(served, "submit_request", submit_request)
         held, reply = posted(served.url, HOLD), served.held_replies.get(timeout=60)
