@@ -141,6 +141,7 @@ nav:
       - The system:
           - results/flower-and-flare.md
           - results/unequal-fleets.md
+          - results/commands.md
           - results/performance.md
           - results/scale.md
           - results/retraining.md

@@ -88,8 +88,6 @@ def demo(
         "sklearn",
         "onnx",
         "onnxruntime",
-        "starlette",
-        "uvicorn",
         "httptools",
         purpose="the demo",
     )
