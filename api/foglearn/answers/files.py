@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import mmap
 import re
 import shutil
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fog_common.errors import ConfigError
+from fog_common.system.text_encoding import decode_text
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.job.table_format import TableFormat
 from foglearn.answers.video_source import refuse_videos
@@ -100,7 +100,7 @@ def _save_stdin(file: Path, signature: Signature) -> str:
         raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     suffix = next(suffix for pattern, suffix in SUFFIX_BY_MAGIC_BYTES.items() if re.match(pattern, content))
     if signature.text and suffix == ".csv":
-        first_line = content[: 1 << 16].partition(b"\n")[0].decode("utf-8-sig", "replace")
+        first_line = decode_text(content[: 1 << 16]).partition("\n")[0]
         if signature.text.column not in re.split("[,;\t]", first_line.replace('"', "").strip()):
             suffix = ".txt"
     return str(file.rename(file.with_suffix(suffix)))
@@ -140,8 +140,7 @@ def read_request_file(file: Path, signature: Signature) -> ParsedRequest | None:
     from fog_agent.worker.request_errors import HttpError
 
     try:
-        content = file.read_bytes()
-        content = content.decode(json.detect_encoding(content), errors="replace").encode()
+        content = decode_text(file.read_bytes()).encode()
         return parse_request(content, signature=signature) if re.search(rb'"inputs"\s*:\s*\[', content) else None
     except OSError:  # the caller next tries to load the file as data, and reports the error then
         return None

@@ -5,7 +5,6 @@ Images and recordings come from one file or a folder, and texts from a .txt file
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from io import BytesIO
@@ -14,6 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from fog_common.errors import ConfigError
+from fog_common.system.text_encoding import decode_text
 from fog_common.wire.data.media import ImageInput, SoundInput
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import format_list
@@ -47,7 +47,7 @@ def load_media_samples(path: Path, options: LoadOptions, signature: Signature) -
         expected_input = f"{signature.media_noun}s" if signature.takes_media else f"numbers; {HOW_TO_DECLARE}"
         raise ConfigError(f"{path} is a recording, but the model takes {expected_input}")
     if suffix in IMAGE_SUFFIXES and signature.sound:
-        raise ConfigError(f"{path} is an image, but the model takes WAV files")
+        raise ConfigError(f"{path} is an image, but the model takes recordings")
     try:
         if signature.sound and (path.is_dir() or suffix in SOUND_SUFFIXES):
             samples = load_sound_samples(path, signature.sound)
@@ -90,7 +90,7 @@ def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs:
     top_level_files = _sounds_in(path) if path.is_dir() else [path]
     files = top_level_files or [file for each in list_visible(path) if each.is_dir() for file in _sounds_in(each)]
     if not files:
-        raise ConfigError(f"{path} holds no WAV file, neither itself nor in a subfolder for each class")
+        raise ConfigError(f"{path} holds no WAV, FLAC or Ogg file, neither itself nor in a subfolder for each class")
     labels = () if top_level_files else tuple(normalise_label(file.parent.name) for file in files)
     names = tuple(file.name if top_level_files else str(file.relative_to(path)) for file in files)
     padded = []
@@ -114,12 +114,7 @@ def _sounds_in(folder: Path) -> list[Path]:
 
 def _load_text_lines(file: Path) -> PredictionInputs:
     """Load each non-blank line as a sample, which is named by its line number."""
-    content = file.read_bytes()
-    try:
-        # The json module tells UTF-8, UTF-16 and UTF-32 apart by their first bytes, which suits plain text too.
-        decoded = content.decode(json.detect_encoding(content))
-    except UnicodeError:
-        decoded = content.decode("cp1252", "replace")
+    decoded = decode_text(file.read_bytes())
     numbered_lines = enumerate(decoded.replace("\r\n", "\n").replace("\r", "\n").split("\n"), 1)
     texts = {str(line_number): line for line_number, line in numbered_lines if line.strip()}
     if not texts:

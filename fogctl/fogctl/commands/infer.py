@@ -28,7 +28,7 @@ def infer(
         typer.Argument(
             metavar="FILE",
             help=(
-                "Raw samples: an image, a WAV file, a folder of either, npy, npz, JSON, or a table (CSV, "
+                "Raw samples: an image, a recording, a folder of either, npy, npz, JSON, or a table (CSV, "
                 "Parquet, JSON Lines, xlsx). A text model also takes a .txt file with a text on each line. "
                 "Use - for standard input. For a model with several inputs, give NAME=FILE for each. "
                 "A detector also takes several photos or folders."

@@ -60,7 +60,7 @@ def predict(
         typer.Argument(
             metavar="FILE",
             help=(
-                "Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a WAV file, "
+                "Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a recording, "
                 "a folder of either, or the body of an HTTP request. Use - for standard input. Labels are not needed. "
                 "For a model with several sources, give one file for all of them or NAME=FILE for each. "
                 "The features of a source without a file are 0. "

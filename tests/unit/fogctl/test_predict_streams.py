@@ -37,7 +37,7 @@ def shorten_batches(monkeypatch):
     def shorten():
         monkeypatch.setattr("fog_learning.data.tables.reader.parts.PART_VALUES", 600)
         monkeypatch.setattr("fog_learning.data.tables.reader.parts.SAMPLE_VALUES", 600)
-        monkeypatch.setattr("fog_learning.data.tables.reader.source.", 4000)
+        monkeypatch.setattr("fog_learning.data.tables.reader.delimited.BLOCK_CHARS", 4000)
         monkeypatch.setattr("foglearn.answers.rows.BATCH_ROWS", 170)
         monkeypatch.setattr("fogctl.show.answer_table.MAX_HELD_ROWS", 300)
 
