@@ -148,9 +148,9 @@ class SeriesReplay:
         last_time, last_at, last_run = self._last_answer or (times[0], 1.0, 0)
         steady = np.append(last_at, abs(np.diff(times, prepend=last_time))).cumsum()
         self._last_answer = times[-1], steady[-1], ends.runs[-1]
-        columns = outputs[CAUSE_COLUMNS_OUTPUT].clip(0, len(self.is_needed) - 1)
-        is_slight = outputs[CAUSE_VALUES_OUTPUT][..., :2].sum(-1) < MIN_CAUSE_SHARE
-        blamed = np.array(self._signature.features, object)[np.where(is_slight, columns[:, :1], columns)[index]]
+        columns = outputs[CAUSE_COLUMNS_OUTPUT][index].clip(0, len(self.is_needed) - 1)
+        is_slight = outputs[CAUSE_VALUES_OUTPUT][index, :, :2].sum(-1) < MIN_CAUSE_SHARE
+        blamed = np.array(self._signature.features, object)[np.where(is_slight, columns[:, :1], columns)]
         is_after_gap = np.diff(ends.runs, prepend=last_run) != 0
         arrays = (outputs[ANOMALY_OUTPUT], outputs[SCORE_OUTPUT], is_after_gap, ends.rows, ends.times)
         answers = zip(index.tolist(), blamed.tolist(), *(each[index].tolist() for each in arrays), strict=True)

@@ -79,7 +79,9 @@ class _Texts:
         for (number, load), start, piece in zip(self._batches, self.starts, pieces, strict=False):
             if len(index := piece - start):
                 batch = load()
-                if len(index) < len(batch.lines):
+                if len(index) == (run := slice(index[0], index[-1] + 1)).stop - run.start:
+                    batch = Batch(batch.lines[run], [column[run] for column in batch.columns])
+                else:
                     taken = pa.Array.from_buffers(pa.int64(), len(index), [None, pa.py_buffer(index)])  # without pandas
                     batch = Batch(np.asarray(batch.lines)[index], [column.take(taken) for column in batch.columns])
                 by_file.setdefault(number, []).append(batch)
