@@ -18,7 +18,7 @@ from fog_common.wire.serving.alarms import MIN_JOIN_S, MachineId
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data.series.machines import GroupRows
-from fog_learning.data.series.timeline import format_time
+from fog_learning.data.series.timeline import HOUR_S, format_time
 from fog_learning.serving.inference.baseline_answers import CLEAR_RATIO, MIN_CAUSE_SHARE, baseline_answers
 from fog_learning.sums.baseline.outputs import LongWindow
 from foglearn.log_replay.stored_log import StoredLog, StoredSeries
@@ -71,6 +71,8 @@ class SeriesReplay:
         self.marked: list[Span] = []
         self.blame = Counter[str]()
         self.ratios: list[tuple[Array, Array]] = []
+        self._turned_back: set[int] = set()
+        """The rows at which the clock has gone back by an hour."""
         self._alarms: dict[str, _Alarm] = {}
 
     def batches(self, ask: Callable[[Array, Array], Outputs], size: int) -> Iterator[tuple[Array, Outputs]]:
@@ -85,6 +87,7 @@ class SeriesReplay:
                     self.marked, is_fault, found, bool(self.marked) and self.marked[-1].last + 1 == self.done_rows
                 )
             rows = tail.followed_by(found) if tail else found
+            self._turned_back.update(rows.rows[1:][np.diff(rows.times) <= 0].tolist())
             all_ends = rows.window_ends(length, step, self.is_needed)
             ends = all_ends[rows.rows[all_ends] >= self.done_rows]
             for start in range(0, len(ends), size):
@@ -187,7 +190,8 @@ class SeriesReplay:
 
     def _describe(self, span: Span) -> dict[str, Any]:
         start, end = self._time_texts(np.array([span.start, span.end]))
-        times = {"start": start, "end": end, "duration_s": span.end - span.start if self.has_timestamps else None}
+        seconds = span.end - span.start + HOUR_S * sum(span.first < row <= span.last for row in self._turned_back)
+        times = {"start": start, "end": end, "duration_s": seconds if self.has_timestamps else None}
         return {"machine": self.series.machine, **times, "rows": span.last - span.first + 1}
 
 

@@ -55,8 +55,10 @@ class StoredLog:
         groups: dict[str, None] = {}
         notes: dict[str, list[str]] = {}
         marks, rows = Counter[str](), []
+        self.has_marks = True
         for columns, added in slices:
             rows.append(columns.rows)
+            self.has_marks &= bool(columns.label)  # any slice may show that they are a quality instead
             groups |= dict.fromkeys(columns.group.words if columns.group else ())
             for note in columns.notes:
                 notes.setdefault(re.sub(r"\d+", "", _PLACE.sub("", note)), []).append(note)
@@ -75,7 +77,6 @@ class StoredLog:
         self.location, self.windowing, self.time = columns.location, columns.windowing, columns.time
         self._columns = replace(columns, rows=sum(rows))
         self.notes = [note for alike in notes.values() for note in (_merged(alike, sum(rows)) if rows[1:] else alike)]
-        self.has_marks = bool(marks)
         self._groups = tuple(groups)
         name = self.windowing.label
         self.fault_marks = faulty_values("fault" if name.lower() in LABEL_COLUMNS[:2] else name, marks, False)
@@ -84,7 +85,8 @@ class StoredLog:
         """Yield the rows in order, each time with the mask of the marked faults."""
         for load in series.parts:
             found, label = load()
-            yield found, label and np.array([word in self.fault_marks for word in (*label.words, "")])[label.values]
+            is_fault = label and np.array([word in self.fault_marks for word in (*label.words, "")])[label.values]
+            yield found, is_fault if self.has_marks else None
 
     def summary(self, windows: int) -> str:
         """Raises DataError if there is no window."""
@@ -117,11 +119,12 @@ def store_log(files: Sequence[Path], signature: Signature, format: TableFormat, 
 
 
 def _mark_columns(source: TableFiles, options: LoadOptions, windowing: Windowing, is_large: bool) -> Iterator[str]:
-    others = [name for name in source.names if name not in options.features]
+    used = (*options.features, windowing.time, windowing.group, *windowing.quantity)
+    others = [name for name in source.names if name not in used]
     yield from (name for name in others if is_fault_mark(split_words(name)))
     yield from (name for name in others if name.lower() in LABEL_COLUMNS[:2])
-    for part in source.parts() if is_large else [source]:
-        marks = read_marks(part, options, (*options.features, windowing.group, *windowing.quantity))
+    for part in source.parts() if is_large and others else [source]:
+        marks = read_marks(part, options, used)
         if not marks:
             return
         yield from (name for name, mask in marks.items() if mask.any())

@@ -47,6 +47,15 @@ def at_the_end_of_summer(table):
     return table.assign(time=times.tz_convert("Europe/Berlin").tz_localize(None))
 
 
+def with_machines_in_tags(table):
+    long = by_tag(table)
+    return long.assign(tag=long["machine"] + "." + long["tag"]).drop(columns="machine")
+
+
+def on_change(table):
+    return table.assign(pressure=table["pressure"].where(table.index % 400 == 0))
+
+
 def two_machines():
     return hall(**{"pump-10": troubled(), "pump-9": troubled(2)[300:2500]}).sort_values("time", kind="stable")
 
@@ -67,6 +76,17 @@ LOGS = {
     "resampled": ("resampled", lambda: jittered(troubled())),
     "resampled, newest first": ("resampled", lambda: jittered(two_machines())[::-1]),
     "summer time": ("slow", lambda: at_the_end_of_summer(troubled())),
+    "summer time, sorted by tag": ("slow", lambda: by_tag(at_the_end_of_summer(troubled()))),
+    "summer time, sorted by the clock": (
+        "slow",
+        lambda: at_the_end_of_summer(troubled()).sort_values("time", kind="stable"),
+    ),
+    "a long outage": (
+        "even",
+        lambda: by_tag(troubled()).assign(quality=lambda log: 192 * ~log["time"].dt.minute.between(15, 30)),
+    ),
+    "machines in tags": ("tagged", lambda: with_machines_in_tags(two_machines())),
+    "written on change": ("on change", lambda: on_change(troubled())),
     "no times": ("untimed", lambda: troubled().drop(columns="time")),
 }
 
@@ -78,6 +98,11 @@ def models(tmp_path_factory):
         "even": (normal, {"time": "time"}),
         "resampled": (normal, {"time": "time", "period": 2, "step": 3}),
         "slow": (normal.assign(time=pd.to_datetime(normal.index * 5, unit="s")), {"time": "time"}),
+        "tagged": (
+            with_machines_in_tags(hall(**{"pump-9": normal, "pump-10": normal}).assign(fault=0)),
+            {"time": "time"},
+        ),
+        "on change": (on_change(normal), {"time": "time", "period": 1}),
         "untimed": (normal.drop(columns="time"), {"step": 13}),
     }
     return {
@@ -88,7 +113,7 @@ def models(tmp_path_factory):
 
 @pytest.fixture
 def in_small_parts(monkeypatch):
-    def begin(values=1100):
+    def begin(values=1700):
         monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
         monkeypatch.setattr(time_slices, "SLICE_VALUES", values)
         monkeypatch.setattr(replay, "MAX_BATCH_BYTES", 11_000)
@@ -120,7 +145,9 @@ def test_small_parts_give_what_the_whole_log_gives(models, tmp_path, in_small_pa
 
 def test_a_shuffled_log_gets_the_alarms_of_the_ordered_one_and_shows_its_progress(models, tmp_path, in_small_parts):
     troubled().to_csv(ordered := tmp_path / "a.csv", index=False)
-    troubled().sample(frac=1, random_state=0).to_parquet(shuffled := tmp_path / "b.parquet", index=False)
+    troubled().astype({"time": str}).sample(frac=1, random_state=0).to_parquet(
+        shuffled := tmp_path / "b.parquet", index=False
+    )
     _, expected = replayed(models["even"], ordered)
     in_small_parts()
     progress = []
@@ -131,6 +158,14 @@ def test_a_shuffled_log_gets_the_alarms_of_the_ordered_one_and_shows_its_progres
     for title in ("reading", "predicting"):
         done = [each.done / each.total for each in progress if each and each.title == title]
         assert len(done) > 5 and done == sorted(done) and done[-1] <= 1
+
+
+def test_an_alarm_across_the_end_of_summer_time_has_its_true_length(models, tmp_path):
+    table = pump(cycling(ROWS))
+    table.loc[1000:1999, "flow"] += 500
+    at_the_end_of_summer(table).to_csv(file := tmp_path / "a.csv", index=False)
+    (alarm,) = replayed(models["slow"], file)[1]["alarms"]
+    assert alarm["duration_s"] == 5 * (alarm["rows"] - 1) > 3600
 
 
 def test_a_long_log_names_its_broken_line_and_a_missing_temporary_folder(models, tmp_path, in_small_parts, monkeypatch):

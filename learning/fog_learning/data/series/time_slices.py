@@ -20,16 +20,18 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.series.columns import SeriesColumns, read_open_series
-from fog_learning.data.series.machines import MAX_DISORDER, Array, GroupRows, rows_by_group
+from fog_learning.data.series.machines import Array, GroupRows, rows_by_group
+from fog_learning.data.series.quality import MAX_MARKS
 from fog_learning.data.series.time_column import numbers_as_times
-from fog_learning.data.series.timeline import HOUR_S
+from fog_learning.data.series.timeline import _is_night_of_change
 from fog_learning.data.tables.column_roles import all_column_positions
 from fog_learning.data.tables.reader import TableFiles
 from fog_learning.data.tables.reader.parts import HeldRows
-from fog_learning.data.tables.reader.source import Batch, ReadReport
+from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport
 
 T = TypeVar("T")
-SLICE_VALUES: Final = 400_000
+SLICE_VALUES: Final = 500_000
+"""The size of a slice, in which the order of each row counts as four values."""
 
 
 class Shelf(SpooledTemporaryFile[bytes]):
@@ -57,6 +59,8 @@ class _Texts:
     """All rows of a table as they are written, numbered from 0."""
 
     def __init__(self, source: TableFiles, shelf: Shelf, on_rows: Callable[[int], None]) -> None:
+        import pyarrow as pa
+
         self.starts = [0]
         """The first row of each batch, and the number of all rows."""
         self._source = replace(next(source.parts()), _sources=source._sources)  # a part knows the order of its dates
@@ -65,15 +69,17 @@ class _Texts:
         for number, (file, _) in enumerate(source._sources):
             report = ReadReport(is_whole_file=False)
             for batch in file.batches(range(len(file.names)), report):
-                self._batches.append((number, shelf.put(batch)))
+                self._batches.append((number, shelf.put(Batch(batch.lines, [*map(_compacted, batch.columns)]))))
                 self.starts.append(self.starts[-1] + len(batch.lines))
                 on_rows(self.starts[-1])
+                pa.default_memory_pool().release_unused()
             self._endings.append((self.starts[-1] - 1, report))
 
     def take(self, rows: Array) -> TableFiles:
         """Return the table with only these rows, which must be sorted."""
         import pyarrow as pa
 
+        pa.default_memory_pool().release_unused()
         by_file: dict[int, list[Batch]] = {}
         pieces = np.split(rows, rows.searchsorted(self.starts[1:-1]))
         for (number, load), start, piece in zip(self._batches, self.starts, pieces, strict=False):
@@ -94,6 +100,14 @@ class _Texts:
         return replace(self._source, _sources=tuple(sources))
 
 
+def _compacted(column: ArrowArray) -> ArrowArray:
+    """The dictionary of a batch from Parquet also has the texts of the batches before."""
+    if not hasattr(column, "dictionary"):
+        return column
+    used = column.indices.dictionary_encode()
+    return column.from_arrays(used.indices, column.dictionary.take(used.dictionary))
+
+
 def time_slices(
     source: TableFiles, options: LoadOptions, windowing: Windowing, report: Callable[[float, float], None]
 ) -> Iterator[tuple[SeriesColumns, list[GroupRows]]]:
@@ -105,17 +119,20 @@ def time_slices(
     lines = sum(size.rows for file, positions in source._sources for size in file.measure(positions))
     with Shelf(1) as shelf:
         texts = _Texts(source, shelf, lambda rows: report(rows // 4, lines))
-        total, size = texts.starts[-1], max(1, SLICE_VALUES // len(source.names))
+        total, size = texts.starts[-1], max(1, SLICE_VALUES // (len(source.names) + 4))
         spread = np.add.outer(np.linspace(0, total - 2000, 8, dtype=int), np.arange(2000))
         sample = texts.take(np.unique(spread.clip(0, total - 1)))
-        windowing = read_open_series(sample, options, windowing, "prediction", keeps_missing=True).windowing
-        conventions = options.conventions or TableConventions()
+        settled = read_open_series(sample, options, windowing, "prediction", keeps_missing=True)
+        windowing, conventions = settled.windowing, options.conventions or TableConventions()
         order = _TimeOrder(texts, shelf, _times_reader(sample, windowing, conventions), max(1, size // 64))
         naming = _positions(source, (windowing.group, *windowing.quantity))
-        reach = windowing.resampled * (windowing.longest_silence + 4 * windowing.period)
+        others = sorted({*range(len(source.names))} - {*naming})
+        marks = [at for at, found in zip(others, sample.first_texts(others), strict=True) if len({*found}) <= MAX_MARKS]
+        margin = 4 * windowing.period * windowing.resampled  # later readings may change the last resampled rows
+        reach = margin and windowing.longest_silence + 2 * margin
         rows, times, start, done = np.zeros(0, int), np.zeros(0), -inf, 0
         last_rows: dict[str, tuple[float, int]] = {}
-        for end in order.ends(ceil(total / size)):
+        for end in order.ends(ceil(total / size), bool(settled.time and settled.time.is_local)):
             new_rows, new_times = order.between(start, end)
             rows, index = np.unique(np.append(rows, new_rows), return_index=True)
             part, times = texts.take(rows), np.append(times, new_times)[index]
@@ -125,16 +142,21 @@ def time_slices(
                 if not windowing.time:
                     found.times[:] = rows[found.rows] + 1
                 last_time, last_run = last_rows.get(found.group, (-inf, 0))
-                # The last row that resampling gives may yet get more readings.
-                is_new = (found.times > last_time) & (found.times < end - windowing.resampled * windowing.period)
+                is_new = (found.times > last_time) & (found.times < end - margin)
                 if is_new.any():
                     runs = last_run + (np.diff(found.runs, prepend=-1) != 0)[is_new].cumsum()
                     added.append(found.take(is_new)._replace(runs=runs))
                     last_rows[found.group] = added[-1].times.max(), runs[-1]
             count = sum(len(found.rows) for found in added) if windowing.resampled else len(new_rows)
             yield replace(columns, rows=count), added
-            words = [column.values for column in part.read(dict.fromkeys(naming, "word")).columns.values()]
-            is_kept = _latest(times, words if windowing.group else [np.zeros(len(rows), int), *words], reach)
+            keys = [column.values for column in part.read(dict.fromkeys(naming, "word")).columns.values()]
+            is_kept = _latest(times, keys, reach)
+            if windowing.changes_only and not windowing.quantity:  # an empty field is no reading
+                for column in part.read(dict.fromkeys(range(len(part.names))), conventions).columns.values():
+                    is_kept |= _latest(times, [*keys, column.missing], 0)
+            for column in part.read(dict.fromkeys(marks, "word")).columns.values():
+                if len(column.words) <= MAX_MARKS:  # a bad quality shows only beside a good one
+                    is_kept |= _latest(times, [column.values], 0)
             rows, times, start, done = rows[is_kept], times[is_kept], end, done + len(new_rows)
             report((total + 3 * done) // 4, total)
 
@@ -145,26 +167,18 @@ class _TimeOrder:
     def __init__(
         self, texts: _Texts, shelf: Shelf, times_of: Callable[[TableFiles], Array] | None, stride: int
     ) -> None:
-        self._batches, self._samples, self._repeated_hours = [], [], []
-        before = np.zeros(0)
+        self._batches, self._samples = [], []
         for first, end in zip(texts.starts, texts.starts[1:], strict=False):
             if len(rows := np.arange(first, end)):
                 times = np.nan_to_num(times_of(texts.take(rows)) if times_of else rows + 1.0, nan=-1e300)
                 self._batches.append((first, times.min(), times.max(), shelf.put(times)))
                 self._samples.append(times[-first % stride :: stride].copy())
-                before = np.append(before[-1:], times)
-                steps = np.diff(before)
-                back = np.flatnonzero(steps * np.sign(np.sign(steps).sum()) < -HOUR_S / 3)
-                if len(back) <= 1 + MAX_DISORDER * len(steps):
-                    self._repeated_hours += [sorted(before[at : at + 2]) for at in back if abs(steps[at]) <= HOUR_S]
 
-    def ends(self, count: int) -> list[float]:
-        """Return the ends of up to `count` equal slices. None lies in an hour that a clock repeats."""
+    def ends(self, count: int, is_local: bool) -> list[float]:
+        """Return the ends of up to `count` equal slices. None lies in a night in which a local clock may change."""
         times = np.concatenate(self._samples)
         ends = np.unique(np.quantile(times, np.arange(1, count) / count, method="lower"))
-        for low, high in self._repeated_hours:
-            ends = ends[abs(ends - (low + high) / 2) > HOUR_S]
-        return [*ends[ends > times.min()].tolist(), inf]
+        return [*ends[(ends > times.min()) & ~(is_local & _is_night_of_change(ends.clip(0)))].tolist(), inf]
 
     def between(self, start: float, end: float) -> tuple[Array, Array]:
         found = []
@@ -198,13 +212,12 @@ def _times_reader(
     return times_of
 
 
-def _latest(times: Array, words: list[Array], reach: float) -> Array:
-    """Return the mask of each group's rows within `reach` of its last, and of the last older row with the same words."""
-    groups = words[0]
-    last_times = np.full(groups.max() + 2, -inf)
-    np.maximum.at(last_times, groups, times)
-    is_kept = np.asarray(times > last_times[groups] - reach)
-    older = np.flatnonzero(~is_kept)
-    older = older[np.lexsort([each[older] for each in (times, *words)])]
-    is_kept[older[np.any([np.diff(each[older], append=-2) for each in words], 0)]] = True
+def _latest(times: Array, keys: list[Array], reach: float) -> Array:
+    """Among the rows with the same keys, choose those within `reach` of the last one, and the row before them."""
+    order = np.lexsort([times, *keys])
+    is_last = np.append(np.any([np.diff(key[order]) for key in keys or [0 * order]], 0), True)
+    times = times[order]
+    is_recent = times > times[is_last][is_last.cumsum() - is_last] - reach
+    is_kept = np.empty_like(is_last)
+    is_kept[order] = is_last | np.roll(is_recent, -1)
     return is_kept
