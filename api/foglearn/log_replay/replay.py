@@ -22,7 +22,7 @@ from fog_learning.serving.inference.messages import InferTensor, pack_texts
 from foglearn.log_replay.series_replay import Outputs, SeriesReplay
 from foglearn.log_replay.stored_log import StoredLog, store_log
 from foglearn.long_work import long_work
-from foglearn.prediction import MAX_REQUEST_BYTES, ServedModel
+from foglearn.prediction import ServedModel
 
 MAX_BATCH_BYTES: Final = 2 << 20
 """Larger requests are no faster, and their answers take much memory."""
@@ -79,9 +79,7 @@ class LogReplay:
                 for replay in replays:
                     name = pack_texts([replay.machine.name])
                     row_bytes = 8 * len(signature.features) * (log.windowing.length + 2) + len(name)
-                    size = max(
-                        1, min(getattr(self._model, "request_bytes", MAX_REQUEST_BYTES), MAX_BATCH_BYTES) // row_bytes
-                    )
+                    size = max(1, min(self._model.request_bytes, MAX_BATCH_BYTES) // row_bytes)
                     for times, outputs in replay.batches(partial(self._ask, name), size):
                         report(min(total, done + replay.windows * log.windowing.step), total)
                         yield replay, times, outputs

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict, VerdictEffect
-from fog_common.wire.serving.alarms import MAX_CAUSES, Episode, have_same_cause, join_s
+from fog_common.wire.serving.alarms import Episode, have_same_cause, join_s, merged_causes
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.verdict_state import VerdictState
 from fog_coordinator.alarms.watch_table import MachinePeriod
@@ -250,8 +250,7 @@ class AlarmRecords:
         part.revision, part.count = episode.revision, max(part.count, episode.count)
         record.span_s, record.reason = episode.span_s, printable(episode.reason)
         is_highest = (episode.peak or 0.0) >= (record.peak or 0.0)
-        merged = (*causes, *record.causes) if is_highest else (*record.causes, *causes)
-        record.causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
+        record.causes = merged_causes(record.causes, causes, is_highest)
         if episode.peak is not None and is_highest:
             is_worse = _is_much_worse(record, episode)
             if is_worse or not record.notable_peak or _is_first_rise(record, episode):

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.data.baselines import LearnedMachine
-from fog_common.wire.serving.alarms import MAX_CAUSES, Episode, EpisodeKind, MachineId, have_same_cause, join_s
+from fog_common.wire.serving.alarms import Episode, EpisodeKind, MachineId, have_same_cause, join_s, merged_causes
 from fog_common.wire.serving.verdicts import GivenVerdict
 
 Phase = Literal["ongoing", "interrupted", "ended"]
@@ -192,8 +192,7 @@ class Episodes:
         live = ongoing or self._begin(at, kind, finding.causes)
         old = live.episode
         is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
-        merged = (*finding.causes, *old.causes) if is_peak else (*old.causes, *finding.causes)
-        causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
+        causes = merged_causes(old.causes, finding.causes, is_peak)
         if has_changed := not ongoing or is_peak or causes != old.causes:
             peak = {"peak": finding.ratio, "peak_at": at} if is_peak else {}
             live.move("confirm", causes=causes, span_s=max(old.span_s, round(span_s, 1)), **peak)

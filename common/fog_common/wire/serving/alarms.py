@@ -179,6 +179,11 @@ def have_same_cause(earlier: tuple[str, ...], later: tuple[str, ...]) -> bool:
     return not earlier or not later or later[0] in earlier
 
 
+def merged_causes(known: tuple[str, ...], new: tuple[str, ...], is_peak: bool) -> tuple[str, ...]:
+    """The causes at an alarm's peak come first."""
+    return tuple(dict.fromkeys(new + known if is_peak else known + new))[:MAX_CAUSES]
+
+
 def connecting_grace_s(kind: SourceKind, signature: Signature | None) -> float:
     """Return how long a source may take to give its first example before that is an alarm."""
     if SOURCE_KINDS[kind].gives == "photos":
