@@ -45,17 +45,7 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     `text` must be valid JSON. The array may be flat, or nested as `shape` says. Anything else raises a ValueError,
     whose message never quotes a value.
     """
-    structure = _structure(text)
-    count = prod(shape)
-    flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
-    value_count = structure.count(b",")
-    if flat.strip():  # the last value has no comma
-        value_count += 1
-    if value_count != count:
-        raise ValueError(f"`data` has {value_count} values, the shape {list(shape)} needs {count}")
-    is_flat = len(structure) == count + 1  # two brackets, and a comma between each two values
-    if not is_flat and not _is_nested_as(structure, shape):
-        raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+    flat = text[1:-1] if _checked_nesting(text, shape) == 1 else text.translate(None, b"[]")
     code, decoder = STRUCT_CODES[datatype], _DECODERS.get(datatype, _INTEGERS)
     chunks: list[bytes] = []
     start = 0
@@ -81,26 +71,17 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
 
     The caller must limit the size of `shape`. Errors are raised as in `from_json`.
     """
-    count = prod(shape)
-    # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
-    # Each value needs at most one comma, and two brackets for each axis. The 1000 is slack, so that an array that
-    # is only a little too long gets the more exact error below.
-    structure = _structure(_STRING.sub(b"", text))
-    if len(structure) > (2 * len(shape) + 1) * count + 1000:
-        raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
-    if structure.count(b"[") > MAX_NESTED_ARRAYS:
+    # The text is checked first, so that an oversized array is rejected before it becomes Python objects.
+    if _checked_nesting(_STRING.sub(b"0", text), shape) > MAX_NESTED_ARRAYS:
         raise ValueError(f"`data` has more than {MAX_NESTED_ARRAYS} nested arrays; send it as one flat array")
     try:
         values: list[Any] = msgspec.json.decode(text)
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
         raise ValueError("`data` has a number that is out of range, or a string that is not UTF-8") from None
-    if values and isinstance(values[0], list):
-        for length in shape[1:]:
-            if not all(isinstance(row, list) and len(row) == length for row in values):
-                raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
-            values = [value for row in values for value in row]
-    if len(values) != count:
-        raise ValueError(f"`data` has {len(values)} values, the shape {list(shape)} needs {count}")
+    while values and all(isinstance(row, list) for row in values):
+        values = [value for row in values for value in row]
+    if len(values) != prod(shape):
+        raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
     return values
 
 
@@ -144,11 +125,18 @@ def argmax_rows(scores: InferTensor) -> list[int]:
     ]
 
 
-def _structure(text: bytes) -> bytes:
-    """Return the brackets and commas of a JSON array."""
+def _checked_nesting(text: bytes, shape: Sequence[int]) -> int:
+    """Return the number of arrays in a JSON array without strings. Raise ValueError unless it fits the shape."""
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
-    return text.translate(None, _NON_STRUCTURAL_BYTES)
+    structure = text.translate(None, _NON_STRUCTURAL_BYTES)
+    arrays = structure.count(b"[")
+    count = structure.count(b",") + bool(text.strip(b"[] \t\r\n"))  # the last value has no comma
+    if count != prod(shape):
+        raise ValueError(f"`data` has {count} values, the shape {list(shape)} needs {prod(shape)}")
+    if arrays > 1 and not _is_nested_as(structure, shape):
+        raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+    return arrays
 
 
 def _is_nested_as(structure: bytes, shape: Sequence[int]) -> bool:

@@ -6,7 +6,7 @@ read those, and because the protocol's parameters cannot hold lists. `request.py
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from http import HTTPStatus
 from math import prod
 from typing import Any, Final, NamedTuple
@@ -17,7 +17,7 @@ from fog_agent.worker.http.json_tensors import argmax_rows, json_bytes, to_json
 from fog_agent.worker.http.request import MemoryCheck, ParsedRequest, skip_memory_check
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.serving_events import ServedVersions
-from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.data.requests.served_columns import describe_column_order
 from fog_learning.serving.inference.checks import answer_specs, is_classifier
 from fog_learning.serving.inference.input_warnings import warning_texts
@@ -53,9 +53,7 @@ def error_response(error: HttpError) -> HttpResponse:
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
-    class_outputs = []
-    if _has_class_output(signature):
-        class_outputs.append({"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]})
+    class_output = TensorSpec(CLASS_OUTPUT, "BYTES", signature.outputs[0].shape[:1])
     parameters = {
         "classes": signature.detector.classes if signature.detector else signature.classes,
         "features": signature.features,  # the names of the input's columns
@@ -75,7 +73,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         "versions": [str(version) for version in sorted(served_versions.signatures)],
         "platform": "onnx_onnxv1",
         "inputs": signature.inputs,
-        "outputs": [*signature.outputs, *class_outputs],
+        "outputs": [*signature.outputs, class_output] if _has_class_output(signature) else signature.outputs,
         "parameters": {key: msgspec.json.encode(value).decode() for key, value in parameters.items() if value},
     }
 
@@ -105,13 +103,11 @@ def encode_answer(
     signature: Signature,
     request: ParsedRequest,
     answer: InferAnswer,
-    argmax: Callable[[InferTensor], list[int]] = argmax_rows,
     require_memory: MemoryCheck = skip_memory_check,
 ) -> tuple[bytes, list[bytes]]:
     """Return the JSON of a response, and the binary data that follows it.
 
-    `signature` belongs to the model version that answered. A caller that has numpy can pass a faster `argmax`.
-    `require_memory` is asked before the response is encoded.
+    `signature` belongs to the model version that answered. `require_memory` is asked before the response is encoded.
     """
     tensors = {tensor.name: tensor for tensor in answer.outputs}
     # Maps each output's name to whether it is wanted as binary data. If the request names none, all are returned.
@@ -132,7 +128,7 @@ def encode_answer(
             if label := signature.label:
                 class_names = label.class_names(msgspec.json.decode(to_json(source)), signature.classes)
             else:
-                class_names = [signature.classes[column] for column in argmax(source)]
+                class_names = [signature.classes[column] for column in argmax_rows(source)]
             output = {"name": name, "datatype": "BYTES", "shape": [len(class_names)]}
             data = pack_texts(class_names) if binary else class_names
         if binary:
@@ -185,6 +181,8 @@ def _response_bytes(signature: Signature, tensors: dict[str, InferTensor], reque
 
 
 def _has_class_output(signature: Signature) -> bool:
-    if signature.detector:
-        return False
-    return is_classifier(signature) and CLASS_OUTPUT not in [spec.name for spec in signature.outputs]
+    return (
+        not signature.detector
+        and is_classifier(signature)
+        and CLASS_OUTPUT not in [spec.name for spec in signature.outputs]
+    )

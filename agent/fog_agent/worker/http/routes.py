@@ -15,7 +15,6 @@ import re
 import threading
 import time
 import traceback
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache, partial
 from typing import Final
@@ -28,7 +27,6 @@ from fog_agent.worker.http.access import bearer_token
 from fog_agent.worker.http.body import BodyBudget, RequestBody, require_memory
 from fog_agent.worker.http.connection import HttpConnection, HttpRequest
 from fog_agent.worker.http.flat_response import AnswerOrigin, ask_for_flat_answer, encode_flat_answer, row_count
-from fog_agent.worker.http.json_tensors import argmax_rows
 from fog_agent.worker.http.label_page import label_page, next_example
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import HttpResponse, encode_answer, error_response, model_metadata, needed_outputs
@@ -41,8 +39,7 @@ from fog_common.runtime.serving_events import ServedVersions
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.telemetry.inference_counters import count_request, observe_latency
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, InferTensor
+from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest
 
 log = logging.getLogger(__name__)
 
@@ -96,8 +93,6 @@ class InferenceApp:
         self._budget = BodyBudget(config)
         """Limits the memory that the bodies of all open requests and their responses hold together."""
         self._error_log_throttle = LogThrottle()
-        self._replies: deque[tuple[asyncio.Future[InferReply], InferReply]] = deque()
-        self._wakeup_scheduled = False
 
     def count_error(self, reason: str) -> None:
         count_request(self.counters, reason)
@@ -231,23 +226,18 @@ class InferenceApp:
         if isinstance(reply, InferRefusal):
             return error_response(HttpError(reply.reason, reply.detail)), None
         # The version that answered may have been loaded only while the request was waiting.
-        if reply.version in served_versions.signatures:
-            signature = served_versions.signatures[reply.version]
-        else:
-            signature = self._worker.served_versions.signatures.get(reply.version, signature)
-        binary_parts: list[bytes] = []
+        signatures = self._worker.served_versions.signatures | served_versions.signatures
+        signature = signatures.get(reply.version, signature)
+        task_s = reply.queue_s + reply.compute_s
         if parsed.flat:
             origin = AnswerOrigin(self._node, served_versions.model, iso_now())
             text = encode_flat_answer(origin, signature, parsed, row_count(parsed.inputs), reply, require_memory)
-        else:
-            text, binary_parts = encode_answer(
-                served_versions.model, signature, parsed, reply, _argmax_rows, require_memory
-            )
-        response = HttpResponse(text)
-        if binary_parts:
-            content = b"".join([text, *binary_parts])
-            response = HttpResponse(content, 200, {JSON_LENGTH_HEADER.lower(): len(text)}, "application/octet-stream")
-        return response, reply.queue_s + reply.compute_s
+            return HttpResponse(text), task_s
+        text, binary_parts = encode_answer(served_versions.model, signature, parsed, reply, require_memory)
+        if not binary_parts:
+            return HttpResponse(text), task_s
+        content = b"".join([text, *binary_parts])
+        return HttpResponse(content, 200, {JSON_LENGTH_HEADER.lower(): len(text)}, "application/octet-stream"), task_s
 
     async def _handle_labels(self, endpoint: str, path_params: Mapping[str, str], content: bytes) -> HttpResponse:
         _resolve_version(self._worker.served_versions, path_params)
@@ -266,24 +256,15 @@ class InferenceApp:
         loop_thread = threading.get_ident()
         future: asyncio.Future[InferReply] = loop.create_future()
 
-        def on_reply(reply: InferReply) -> None:
-            self._replies.append((future, reply))
-            if threading.get_ident() == loop_thread:
-                self._deliver_replies()
-            elif not self._wakeup_scheduled:  # the replies of a batch share one wake-up
-                self._wakeup_scheduled = True
+        def deliver(reply: InferReply) -> None:
+            if threading.get_ident() != loop_thread:
                 with contextlib.suppress(RuntimeError):  # the server has closed
-                    loop.call_soon_threadsafe(self._deliver_replies)
-
-        self._worker.submit_request(request, on_reply, InlineRunner(loop.call_soon, at_once=is_alone))
-        return future
-
-    def _deliver_replies(self) -> None:
-        self._wakeup_scheduled = False
-        while self._replies:
-            future, reply = self._replies.popleft()
-            if not future.done():
+                    loop.call_soon_threadsafe(deliver, reply)
+            elif not future.done():
                 future.set_result(reply)
+
+        self._worker.submit_request(request, deliver, InlineRunner(loop.call_soon, at_once=is_alone))
+        return future
 
     def _log_internal_error(self, error: Exception) -> HttpError:
         """Log the traceback of an unexpected exception, but not its text, which may quote an input."""
@@ -322,10 +303,7 @@ def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, 
         raise HttpError("not_ready", "the model is not loaded; `fogctl job status` says why")
     if "version" not in path_params:
         return 0, served_versions.signatures[served_versions.default_version]
-    loaded = {
-        str(version_number): (version_number, signature)
-        for version_number, signature in served_versions.signatures.items()
-    }
+    loaded = {str(entry[0]): entry for entry in served_versions.signatures.items()}
     if path_params["version"] not in loaded:
         raise HttpError(
             "not_found",
@@ -333,10 +311,3 @@ def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, 
             f"only {', '.join(loaded)}",
         )
     return loaded[path_params["version"]]
-
-
-def _argmax_rows(scores: InferTensor) -> list[int]:
-    if scores.shape[0] == 1:  # a call of numpy costs more than one row in Python
-        return argmax_rows(scores)
-    columns: list[int] = tensor_array(scores).argmax(1).tolist()
-    return columns

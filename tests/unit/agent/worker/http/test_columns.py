@@ -93,13 +93,14 @@ BAD = [
     (RAW, [A, A, column("b", [1])], "the same name"),
     (RAW, [A, column("b", [1, 2])], "the same number of rows"),
     (RAW, [A, column("b", [1, 2], [1])], "has 2 values"),
-    (RAW, [A, column("b", [[]] * 2000, [1])], "has more values"),
+    (RAW, [A, column("b", [[]] * 2000, [1])], "has 2000 values, the shape [1] needs 1"),
     (RAW, [A, column("b", [[1], 2], [2, 1])], "nested as the shape"),
     (RAW, [A, column("b", [1], [200_000])], "may have 200000 values"),
     *(
         (RAW, [A, column("b", [value])], "column 'b', value 1: expected a time")
-        for value in ("secret", "01/03/2026", "20260301", {}, [1], 10**400)
+        for value in ("secret", "01/03/2026", "20260301", {}, 10**400)
     ),
+    (RAW, [A, column("b", [[1]])], "nested as the shape [1]"),
     (RAW, [column("a", [True]), column("b", [1])], "column 'a', value 1: expected a string"),
     (NAMED, [A, column("b", [1])], "column 'a', value 1: expected a number"),
     (NAMED, [column("a", [1]), column("b", [1, 2])], "column 'b' has shape [2], but 'a' has [1]"),
