@@ -1,7 +1,7 @@
 """Collects statistics of a data set from the nodes that have it, for `Fleet.data_stats` and `fogctl data stats`.
 
 In the first round, each node summarises its columns. The client derives common limits of histogram bins from these,
-and in the second round each node counts its values into those bins.
+and in the second round each node counts its values into those bins. A single node does both at once.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ def data_stats(
     if not wait_s > 0:  # also refuses NaN
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
-    request = StatsRequest("", name, " ".join(label.split()), min_rows, format_keys)
     holders = _nodes_to_ask(client, name, nodes)
+    request = StatsRequest("", name, " ".join(label.split()), min_rows, format_keys, is_alone=len(holders) == 1)
     collector = StatsCollector(client, request, wait_s)
     log(f"reading {printable(name, 64)} on {format_list(holders)}")
     collector.run_round(dict.fromkeys(holders))
@@ -70,7 +70,7 @@ def data_stats(
         node_limits = {column_name: limits[column_name] for column_name in numeric_columns if column_name in limits}
         if node_limits:
             limits_by_node[node] = node_limits
-    if limits_by_node:
+    if limits_by_node and not request.is_alone:
         log("counting the histograms")
         collector.run_round({node: msgspec.msgpack.encode(node_limits) for node, node_limits in limits_by_node.items()})
     return build_stats_report(name, collector.summaries, limits, min_rows, collector.failures)

@@ -69,6 +69,7 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
 def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
     from fog_learning.data.stats.measure import measure_dataset, survey_dataset
+    from fog_learning.data.stats.pooling import bin_limits
     from fog_learning.data.stats.series_pattern import by_quantity
     from fog_learning.data.stats.source import read_dataset_columns
 
@@ -89,6 +90,8 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
             source = read_dataset_columns(request.data, path, request.label, format)
             source = source if order.withhold_classes else by_quantity(source)
             summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
+            if request.is_alone:
+                summary = measure_dataset(source, request.min_rows, bin_limits({"": summary}), order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))

@@ -158,13 +158,9 @@ class JsonLinesSource(TableSource):
         self.default_decimal = format.decimal or "."
         self.names = ()
         names: dict[str, None] = {}
-        # Notes on the text are discarded here, because `batches` reads it again and collects them.
-        with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as texts:
-            for line, text in texts:
-                if text.isspace():
-                    continue
-                names.update((name, None) for _, record in self._parse_records(line, text) for name in record)
-                if names:
+        with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as blocks:
+            for line, text in blocks:
+                if names := {name: None for _, record in self._parse_records(line, text) for name in record}:
                     break
         if not names:
             raise Empty(f"{file} is empty; each of its lines must be a JSON object", "a file is empty")
@@ -194,31 +190,29 @@ class JsonLinesSource(TableSource):
         decode = json.JSONDecoder(parse_float=parse_float, parse_int=str, parse_constant=str).decode
         names = set(self.names)
         for line, raw_text in enumerate(text.split("\n"), first):
-            if raw_text := raw_text.strip(" \t\0\ufeff"):
-                try:
-                    record = decode(raw_text)
-                    is_object = isinstance(record, dict)
-                    if is_object and record.keys() <= names and {*map(type, record.values())} == {str}:  # it is flat
-                        yield line, record
-                        continue
-                    fields = dict(islice(_flatten_record(record, ""), source.MAX_COLUMNS + 1)) if is_object else None
-                except _LongKey:
-                    problem = f"the keys above a value have more than {_MAX_KEY_PREFIX_CHARS} characters; shorten them"
-                    raise DataError(f"{self.file}, line {line}: {problem}", problem) from None
-                except (ValueError, RecursionError) as error:
-                    raise DataError(
-                        f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); "
-                        "correct or remove the line",
-                        "a line is not JSON; correct or remove it",
-                    ) from None
-                if fields is None:
+            if not (raw_text := raw_text.strip(" \t\0\ufeff")):
+                continue
+            try:
+                record = decode(raw_text)
+                if not isinstance(record, dict):
                     raise DataError(
                         f"{self.file}, line {line}: each line must be a JSON object, "
                         'such as {"speed": 12, "label": "idle"}',
                         "a line is not a JSON object; correct or remove it",
                     )
-                source.check_columns(self.file, len(fields))
-                yield line, fields
+                if not (record.keys() <= names and {*map(type, record.values())} == {str}):  # most are flat already
+                    record = dict(islice(_flatten_record(record, ""), source.MAX_COLUMNS + 1))
+                    source.check_columns(self.file, len(record))
+            except _LongKey:
+                problem = f"the keys above a value have more than {_MAX_KEY_PREFIX_CHARS} characters; shorten them"
+                raise DataError(f"{self.file}, line {line}: {problem}", problem) from None
+            except (json.JSONDecodeError, RecursionError) as error:
+                raise DataError(
+                    f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); "
+                    "correct or remove the line",
+                    "a line is not JSON; correct or remove it",
+                ) from None
+            yield line, record
 
     def batches(self, positions: Sequence[int], report: ReadReport) -> Iterator[Batch]:
         """Yield one batch per block of text. Keys that are absent from the first block are skipped, with a note."""
@@ -252,12 +246,8 @@ def _flatten_record(record: dict[str, Any] | list[Any], prefix: str) -> Iterator
         name = prefix + " ".join(str(key).split())
         if isinstance(value, dict | list):
             yield from _flatten_record(value, name + ".")
-        elif isinstance(value, str):
-            yield name, value
-        elif value is None:
-            yield name, ""
         else:
-            yield name, str(value).lower()
+            yield name, str(value).lower() if isinstance(value, bool) else value or ""
 
 
 class WorkbookSource(TableSource):
@@ -280,14 +270,13 @@ class WorkbookSource(TableSource):
         self._layout = layout = find_layout(self.location, rows, format, expected_names)
         self.names = layout.names
         self.has_header = bool(layout.header)
-        self.notes = layout.notes
+        skip_notes = [
+            f"the sheet {name} holds no table, and is left out (data.format.sheet overrides this)"
+            for name in skipped_sheets[:1]
+        ]
+        self.notes = (*skip_notes, *layout.notes)
         self.numeric_positions = layout.numeric_positions
         self.names_certain = layout.names_certain
-        if skipped_sheets:
-            self.notes = (
-                f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)",
-                *self.notes,
-            )
 
     def measure(self, positions: Sequence[int]) -> Iterator[Size]:
         yield Size(rows=len(self._cells))

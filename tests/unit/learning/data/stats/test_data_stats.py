@@ -336,3 +336,12 @@ def test_wrong_arguments_are_refused_before_a_node_is_asked(tmp_path: Path, opti
     with pytest.raises(ConfigError, match=text):
         fleet.stats(**options)
     assert not fleet.messages
+
+
+def test_a_single_node_reads_its_files_once_for_the_same_histograms(tmp_path: Path):
+    file = write_table(tmp_path / "a.csv", sensor_columns(1))
+    alone = DirectStatsClient({"pi-1": file})
+    beside_a_node_without_rows = DirectStatsClient({"pi-1": file, "pi-2": write_table(tmp_path / "b.csv", {"a": [1]})})
+    columns = alone.stats().columns
+    assert columns == beside_a_node_without_rows.stats().columns and columns[0].histogram is not None
+    assert len(alone.messages) == 2
