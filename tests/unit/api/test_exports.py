@@ -87,7 +87,7 @@ LONG: dict[str, tuple[str, Line]] = {
         lambda t, n, v, ok: f"{t},{n},{v},{v},{'0,192,192' if ok else '1,24,24'}",
     ),
     "PI": (
-        "Tag,Descriptor,Timestamp,Value,UOM,Questionable",
+        "Point,Descriptor,Timestamp,Result,UOM,Questionable",
         lambda t, n, v, ok: (
             f"{n},the {n} of the pump,{t:%d-%b-%y %H:%M:%S},{v if ok else 'I/O Timeout'},{UNITS[n]},False"
         ),

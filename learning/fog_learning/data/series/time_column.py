@@ -10,7 +10,7 @@ from msgspec.structs import replace as replace_in_struct
 
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.data.readings import MIN_EPOCH_S, units_per_second
+from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
 from fog_learning.data.base import AmbiguousDataError, LoadOptions
 from fog_learning.data.series.timeline import DAY_S, HOUR_S, measure_period
@@ -24,7 +24,6 @@ Array = np.ndarray[Any, Any]
 _SPREADSHEET_DAYS: Final = (36_526, 54_789)
 """The numbers that spreadsheets give to the days from 2000 to 2050."""
 _SPREADSHEET_1970: Final = 25_569
-_UNIT_PREFIXES: Final = {1: "", 1e3: "milli", 1e6: "micro", 1e9: "nano"}
 
 
 def find_time_partner(
@@ -144,9 +143,10 @@ def read_numbers_as_times(numbers: Array) -> tuple[Column | None, str | None]:
         return column, f"the digits are read as times ({time_format})"
     present = numbers[~np.isnan(numbers)]
     if len(present) and present.min() >= MIN_EPOCH_S:
-        units = units_per_second(float(np.median(present)))
-        note = f"the times are read as {_UNIT_PREFIXES[units]}seconds since 1970"
-        return Column("time", numbers / units), note if units > 1 else None
+        from fog_learning.data.tables.reader.typed import to_epoch_seconds  # imports pyarrow, which only tables need
+
+        seconds, note = to_epoch_seconds(numbers)
+        return Column("time", seconds), note or None
     if not (len(present) and _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]):
         return None, None
     # Seconds of that size would have round fractions, and a step that makes no sense in days.
