@@ -212,8 +212,8 @@ class _SeriesReader:
         features = tuple(tags) or features
         marks = quality_columns(names, features)
         marks = {name: marked for name, marked in marks.items() if self._may_be_quality(name)}
-        kinds = dict.fromkeys(marks, "word") | {self.windowing.label: self._label_kind} | dict.fromkeys(features)
-        table, columns = self._read_columns(kinds)
+        kinds: dict[str, ColumnKind | None] = dict.fromkeys(marks, "word")
+        table, columns = self._read_columns(kinds | {self.windowing.label: self._label_kind} | dict.fromkeys(features))
         time, group = self._time_column(table, columns), columns.get(self.windowing.group)
         series = np.zeros(table.rows, int) if group is None else group.values
         bad: dict[str, Array] = {}
