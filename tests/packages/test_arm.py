@@ -71,4 +71,4 @@ def test_an_arm64_node_without_torch_aggregates_a_job(lan: Lan) -> None:
         board.run("uname -m").strip() == "aarch64"
         and board.call("/usr/lib/foglearn/bin/python -c 'import torch'").returncode != 0
     )
-    board.run("/usr/lib/foglearn/bin/python -c 'import onnxruntime, onnx, uvicorn, PIL.Image'")
+    board.run("/usr/lib/foglearn/bin/python -c 'import onnxruntime, onnx, httptools, PIL.Image'")
