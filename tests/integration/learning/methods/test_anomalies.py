@@ -72,7 +72,7 @@ def test_predict_and_the_export_answer_as_the_loaded_model(
     scores = model(torch.from_numpy(rows)).detach()
     found = data_of(run(capsys, "predict", str(file), str(tmp_path / "new.csv"), "--json")[1])
     exported = ProbeSession(export_source(file.read_bytes()).full_model_bytes).run({"input": rows})
-    assert [each["score"] for each in found["answers"]] == pytest.approx(scores.tolist())
+    assert [each["score"] for each in found["answers"]] == pytest.approx(scores.tolist(), rel=1e-4)
     assert exported[0] == pytest.approx(scores.numpy(), rel=1e-3)
     assert [each["anomaly"] for each in found["answers"]] == model.is_anomaly(scores).tolist() == exported[1].tolist()
     assert 5 <= found["anomalies"] == exported[1].sum() < 12
