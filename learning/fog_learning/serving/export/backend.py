@@ -1,9 +1,6 @@
 """Gives a node what it needs to run an export job, which converts a trained model to ONNX. Does not import torch.
 
-The model is a version in the coordinator's registry, and its card describes its architecture and inputs. It may come
-from a Learner, the user's own training code, which runs in a separate process. The job's state machine requests ops
-(named computations, here those in `fog_learning.serving.export.ops`), and this backend runs them. The values that they
-exchange are plain bytes.
+The values that its ops exchange are plain bytes.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """Checks that a model converted to ONNX gives the same outputs as the original, before it is served.
 
-The original is the module (torch or scikit-learn) of a Learner, the user's own training code. Each test case holds
-inputs and the module's outputs for them, by tensor name, with one row for each example.
-
-Errors are a `Problem`: the full text, then a form that reveals nothing about the node's data, and optionally one that
-may be sent unencrypted unless the job promises to keep that data private.
+The original is the module (torch or scikit-learn) of a Learner. Each test case holds inputs and the module's outputs
+for them, by tensor name, with one row for each example.
 """
 
 from __future__ import annotations

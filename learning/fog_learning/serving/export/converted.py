@@ -1,6 +1,6 @@
 """What the converters from torch and scikit-learn to ONNX return.
 
-They run in the process of a Learner, the user's own training code, when its model is exported for serving.
+They run in the process of a Learner, when its model is exported for serving.
 """
 
 from __future__ import annotations

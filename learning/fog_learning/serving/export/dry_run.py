@@ -1,10 +1,7 @@
-"""Tries the ONNX export of a Learner (the user's own training code) with its initial weights.
+"""Tries the ONNX export of a Learner with its initial weights.
 
 The user is thus warned early if the trained model could not be served. `fog_learning.training.process.export_dry_run`
 runs this as `python -m fog_learning.serving.export.dry_run FOLDER`, and only the warnings are kept.
-
-Each warning is a `Problem`, a text with two redacted forms. `public` reveals nothing about the node's data, and
-`unsealed` may be sent unencrypted in a job that is not private.
 """
 
 from __future__ import annotations

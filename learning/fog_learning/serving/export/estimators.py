@@ -1,8 +1,8 @@
 """Converts a scikit-learn estimator or pipeline to ONNX with skl2onnx, so that it can be served.
 
-This runs in the process of a Learner, the user's own training code, which supplies the estimator and an example batch
-of inputs. That batch may be private data. So an error's text is either marked `public` (safe to leave the node), or is
-a `Problem` with a full and a redacted form, or is withheld in a private job.
+This runs in the process of a Learner, which supplies the estimator and an example batch of inputs. That batch may be
+private data. So an error's text is either marked `public`, or is a `Problem` with a full and a redacted form, or is
+withheld in a private job.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Evaluates a model that was exported to ONNX on the rows (examples) of a node's data set.
+"""Evaluates a model that was exported to ONNX on the rows of a node's data set.
 
-An export job uses this to measure how much a lower precision costs, and how well the side heads do. Those are small
-classifiers after inner blocks of layers, at which a row may exit early. The rows are raw, because normalisation is part
-of the ONNX graph. The model runs in a `ProbeSession`, a thin wrapper of onnxruntime.
+An export job uses this to measure how much a lower precision costs, and how well the side heads do. The rows are raw,
+because normalisation is part of the ONNX graph. The model runs in a `ProbeSession`, a thin wrapper of onnxruntime.
 """
 
 from __future__ import annotations

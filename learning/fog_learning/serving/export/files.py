@@ -1,10 +1,5 @@
 """Builds and validates the ONNX files with which one version of a model is served.
 
-An `Export` describes these files. `whole` is the full model, and `blocks` are runs of consecutive layers that can be
-placed on different nodes. `borders` are the cut points, the tensors between blocks. `exits` are the side heads, small
-classifiers after a block at which a row (one example) can exit early. The `signature` gives the model's inputs and
-outputs.
-
 A file is first screened (checked without running it), and then run on random inputs in a `ProbeSession`.
 """
 

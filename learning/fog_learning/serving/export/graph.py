@@ -1,8 +1,6 @@
 """Builds and walks ONNX graphs, for the code that exports trained models and checks ONNX files.
 
-A block is a run of consecutive layers, and its cut point is the tensor that it outputs. Inference can be split between
-machines at a cut point. A row is one example of a batch, a node is an ONNX operator, and a `value` is the name of a
-tensor in the graph.
+A node is an ONNX operator, and a `value` is the name of a tensor in the graph.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Writes a model's side heads as separate ONNX models, when the model is exported for serving.
 
-A model is a sequence of blocks of layers. A side head is a small classifier after an inner block, at which a confident
-prediction can exit early. It takes that block's output tensor, which is called the block's cut point. The `ModelSpec`
-describes the layers, and lists the side heads as `exits`.
+The `ModelSpec` describes the layers, and lists the side heads as `exits`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
-"""Exports the model that a Learner (the user's own training code) has trained as one ONNX file, for serving.
+"""Exports the model that a Learner has trained as one ONNX file, for serving.
 
 The Learner's process converts its module (a torch module, a scikit-learn estimator or an ONNX model) and records test
 cases. This process, which does not import torch, checks the file against them and adds its metadata. A Learner may wrap
-an app of the Flower framework. A row is one example of a batch.
-
-An error's text is a `Problem`, which has two redacted forms. `public` reveals nothing about the node's data, and
-`unsealed` may be sent unencrypted in a job that is not private.
+an app of the Flower framework.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Matches the class names of a Learner (the user's own training code) to an output of its ONNX export.
+"""Matches the class names of a Learner to an output of its ONNX export.
 
 A served model can then answer with a class name. An ambiguous match is an error, and names that cannot be used produce
 a note for the user.
 
-The names may come from private data. An error's text is therefore marked `public` (safe to leave the node), or is a
-`Problem`: the full text, a public form, and a form for jobs that do not promise to keep their data private.
+The names may come from private data. An error's text is therefore marked `public`, or is a `Problem`.
 """
 
 from __future__ import annotations

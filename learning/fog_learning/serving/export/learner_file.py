@@ -1,7 +1,7 @@
-"""Checks the ONNX file that was exported from a Learner, the user's own training code.
+"""Checks the ONNX file that was exported from a Learner.
 
-It derives the file's signature, which describes the inputs and outputs, including the classes and whether their scores
-are probabilities. Both the exporting node and the coordinator run this, and so arrive at the same signature.
+It derives the file's signature, including the classes and whether their scores are probabilities. Both the exporting
+node and the coordinator run this, and so arrive at the same signature.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Exports a trained model to ONNX in the caller's own process, without a coordinator or nodes.
-
-The model comes from a Learner, the user's own training code, which lies in their project folder. The result of its job
-is a file with the trained weights and a card that describes the model.
-"""
+"""Exports a trained model to ONNX in the caller's own process, without a coordinator or nodes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Estimates from an ONNX file how much memory a node needs to serve it with onnxruntime.
 
-A row is one example of a batch, and the `Signature` describes the model's inputs and outputs. `python -m
-bench.serving.memory` compares the estimate with the memory of real serving processes.
+`python -m bench.serving.memory` compares the estimate with the memory of real serving processes.
 """
 
 from __future__ import annotations

@@ -2,11 +2,6 @@
 
 `convert_model` writes and evaluates the files on a node with data, and `hand_in_files` then turns them into the job's
 result. Each returns its outputs, which are bytes, and its metrics. Torch is imported only if the model needs it.
-
-The `backend` gives the model's version in the registry, its `card` (the description of the model), the node's rows and
-the job's settings (`plan`). A model may come from a Learner. It may have cut points, at which inference can be split
-between nodes, and side heads, which are small classifiers for early exit. The exit table records what each confidence
-threshold of those heads does to held-out rows.
 """
 
 from __future__ import annotations

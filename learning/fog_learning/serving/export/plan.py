@@ -1,8 +1,7 @@
 """The settings of a job that exports a trained model to ONNX, and the quality limits for the export. Does no I/O.
 
-An export in float16 or int8 is evaluated on a node's held-out rows (examples). Its degradation is how much worse each
-metric is than in float32. A model may have side heads, small classifiers for early exit, and an exit table records what
-each of their confidence thresholds does to held-out rows.
+An export in float16 or int8 is evaluated on a node's held-out rows. Its degradation is how much worse each metric is
+than in float32.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Converts a float32 ONNX model to float16 or int8 for serving. Its inputs and outputs stay the same.
 
-A `BlockModel` is the ONNX model (`proto`) together with its cut points, the tensors at which inference can be split
-between machines, and its side heads, small classifiers for early exit. A row is one example.
+A `BlockModel` is the ONNX model (`proto`) together with its cut points and its side heads.
 """
 
 from __future__ import annotations

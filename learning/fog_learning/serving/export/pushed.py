@@ -1,12 +1,9 @@
-"""Prepares an ONNX file that a user pushed (uploaded) to the model registry for serving. All errors are ConfigError.
+"""Prepares an ONNX file that a user pushed to the model registry for serving. All errors are ConfigError.
 
 It infers from the graph what the outputs mean: a label (the predicted class itself), scores, or probabilities. It also
-makes the few changes that serving needs. The result is an `Export`, which describes the file. Its `Signature` lists the
-inputs and outputs, and its `notes` tell the user what was not used.
+makes the few changes that serving needs.
 
-A row is one example along the first axis, and a node is an ONNX operator. A free axis has variable length, written -1
-in a shape. `signature.batches` says that rows are independent and may be batched, and `trial_length` is a length that
-the model accepts for its other free axes.
+A node is an ONNX operator. A free axis has variable length, written -1 in a shape.
 """
 
 from __future__ import annotations

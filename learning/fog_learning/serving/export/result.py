@@ -1,11 +1,9 @@
 """Converts the result of a training job to one float32 ONNX model, for serving. Does not import torch.
 
-A result is a file of trained weights with a card, which describes the model and its inputs. The ONNX model takes raw
-rows and applies the scale, that is, the normalisation of the training, by itself. A model may have several sources,
-each of which supplies other features of the same examples, and is then called joint.
+The ONNX model takes raw rows and applies the scale by itself. A model may have several sources, each of which supplies
+other features of the same examples, and is then called joint.
 
-The graph is written in blocks of layers. Each ends in a cut point, where inference can be split between nodes, and may
-have a side head, a small classifier for early exit. A `value` is the name of a tensor in the graph.
+A `value` is the name of a tensor in the graph.
 """
 
 from __future__ import annotations

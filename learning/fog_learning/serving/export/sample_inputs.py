@@ -1,11 +1,11 @@
-"""Samples rows (examples) from a node's data set, to calibrate and evaluate a model that was exported to ONNX.
+"""Samples rows from a node's data set, to calibrate and evaluate a model that was exported to ONNX.
 
-The rows are put into the form that the model's `Signature` (its inputs and outputs) asks for. They stay raw, because
-the model applies the scale (the normalisation) by itself. With `signature.own_scale`, it takes each node's scale as
-extra inputs. `card` describes the trained model, and `plan` has the export job's settings.
+The rows are put into the form that the model's `Signature` asks for. They stay raw, because the model applies the scale
+by itself. With `signature.own_scale`, it takes each node's scale as extra inputs. `card` describes the trained model,
+and `plan` has the export job's settings.
 
-A view is what one data source sees of an example, such as some of its columns. A model with `card.sources` has one
-input for each view. Any other model gets the rows of all views, one view after another.
+A model with `card.sources` has one input for each view. Any other model gets the rows of all views, one view after
+another.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Catches a wrongly declared range of pixel or audio values when a model is exported for serving.
 
-A Learner (the user's own training code) declares the scale, the range to which a node converts an image or a sound file
-for the model. A wrong one would silently give bad answers, so it is compared with the Learner's example input and with
-a training batch. Only a clear contradiction counts, and the messages quote no value of the data. A row is one example
-of a batch.
+A Learner declares the scale, the range to which a node converts an image or a sound file for the model. A wrong one
+would silently give bad answers, so it is compared with the Learner's example input and with a training batch. Only a
+clear contradiction counts, and the messages quote no value of the data.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Static safety checks of an untrusted ONNX file, made before any of it runs. All errors are ConfigError.
 
 A served model must read no other file and use only standard operators, and its cost must not depend on a request's
-values. Because of the last rule, a test run (a "trial" in the messages) with any values shows what rows (examples) of
-that shape cost. The one exception is selection by a boolean mask, as in `x[mask]`, whose worst case gets a test run of
-its own (see `varying_outputs`). A detector with its own non-maximum suppression keeps the rule of `suppression`.
+values. Because of the last rule, a test run (a "trial" in the messages) with any values shows what rows of that shape
+cost. The one exception is selection by a boolean mask, as in `x[mask]`, whose worst case gets a test run of its own
+(see `varying_outputs`). A detector with its own non-maximum suppression keeps the rule of `suppression`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Converts a torch module to ONNX for serving, and records test cases against which the file is checked.
 
-The module and an example batch come from a Learner, the user's own training code. This runs in the Learner's process,
-so it imports only parts of foglearn that need no more than numpy. A row is one example along a tensor's first axis, and
-a free axis has variable length.
+The module and an example batch come from a Learner. This runs in the Learner's process, so it imports only parts of
+foglearn that need no more than numpy. A free axis has variable length.
 
-The example may be private data. An error's text is therefore marked `public` (safe to leave the node), or is a
-`Problem`: the full text, a public form, and optionally a fuller form that only a job without privacy may send.
+The example may be private data. An error's text is therefore marked `public`, or is a `Problem`.
 """
 
 from __future__ import annotations

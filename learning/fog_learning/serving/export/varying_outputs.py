@@ -1,7 +1,7 @@
 """Supports serving ONNX models whose output length depends on a request's values.
 
 These models select by a boolean mask, as an object detector does when it keeps the boxes above a threshold. This module
-builds their worst case for a test run, and adds outputs that give the actual lengths. A row is one example of a batch.
+builds their worst case for a test run, and adds outputs that give the actual lengths.
 """
 
 from __future__ import annotations

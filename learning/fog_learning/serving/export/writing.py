@@ -1,4 +1,4 @@
-"""Writes the model of a Learner (the user's own training code) as an ONNX file, for serving.
+"""Writes the model of a Learner as an ONNX file, for serving.
 
 This is the part of the export that runs in the Learner's own process, so it imports only parts of foglearn that need no
 more than numpy. Another process then checks the file against the test cases recorded here.

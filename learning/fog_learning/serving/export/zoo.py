@@ -1,7 +1,6 @@
 """Writes the built-in models as ONNX operators, directly from their weights, for serving. Does not import torch.
 
-A spec describes a model as blocks of layers. Each block ends in a cut point, where inference can be split between
-machines. A `value` is the name of a tensor in the graph, and a row is one example of a batch.
+A `value` is the name of a tensor in the graph.
 
 A joint model has several data sources that see different features of the same examples. Each source runs its own first
 blocks, called its branch. The branches' outputs are concatenated, pass an optional linear layer (the junction), and go

@@ -1,7 +1,7 @@
 """Lets a loaded torch module take image or sound files, as the same model does when it is served. Imports torch.
 
-The module comes from a Learner, a user's own training class. A Learner declares how files become tensors by a dict of
-settings, such as the image size, in its attribute `image` or `sound`.
+The module comes from a Learner. A Learner declares how files become tensors by a dict of settings, such as the image
+size, in its attribute `image` or `sound`.
 """
 
 from __future__ import annotations

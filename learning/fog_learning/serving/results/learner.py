@@ -1,8 +1,7 @@
-"""Loads the trained weights (the result) of a job that ran a Learner, a user's own training class.
+"""Loads the trained weights of a job that ran a Learner.
 
-The model card, which is the description stored with the weights, names the Learner's code. To turn the weights into a
-model, that code is imported into the caller's process, usually from the project (the user's folder of code). This
-module does not import torch, and runs no code that the caller has not allowed.
+The model card names the Learner's code. To turn the weights into a model, that code is imported into the caller's
+process, usually from the project. This module does not import torch, and runs no code that the caller has not allowed.
 """
 
 from __future__ import annotations
