@@ -7,8 +7,9 @@ first ones depend on: the last of each series, and for resampling the latest rea
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from math import ceil, inf
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final, TypeVar
@@ -17,6 +18,7 @@ import numpy as np
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
+from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.series.columns import SeriesColumns, read_open_series
@@ -25,7 +27,7 @@ from fog_learning.data.series.quality import MAX_MARKS
 from fog_learning.data.series.time_column import numbers_as_times
 from fog_learning.data.series.timeline import _is_night_of_change
 from fog_learning.data.tables.column_roles import all_column_positions
-from fog_learning.data.tables.reader import TableFiles
+from fog_learning.data.tables.reader import Table, TableFiles
 from fog_learning.data.tables.reader.parts import HeldRows
 from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport
 
@@ -55,6 +57,18 @@ class Shelf(SpooledTemporaryFile[bytes]):
         return load
 
 
+@dataclass(frozen=True, slots=True)
+class _Rows(TableFiles):
+    """Some rows of a table. Recognising times is slow, so `kinds` keeps the columns in which other rows had them."""
+
+    kinds: dict[int, ColumnKind] = field(default_factory=dict)
+
+    def read(self, kinds: Mapping[int, ColumnKind | None], conventions: TableConventions | None = None) -> Table:
+        table = TableFiles.read(self, {at: kind or self.kinds.get(at) for at, kind in kinds.items()}, conventions)
+        self.kinds.update({at: "time" for at, kind in kinds.items() if not kind and table.columns[at].kind == "time"})
+        return table
+
+
 class _Texts:
     """All rows of a table as they are written, numbered from 0."""
 
@@ -63,7 +77,8 @@ class _Texts:
 
         self.starts = [0]
         """The first row of each batch, and the number of all rows."""
-        self._source = replace(next(source.parts()), _sources=source._sources)  # a part knows the order of its dates
+        first = next(source.parts())  # it knows the order of day and month
+        self._source = replace(_Rows(*(getattr(first, each.name) for each in fields(first))), _sources=source._sources)
         self._batches: list[tuple[int, Callable[[], Batch]]] = []
         self._endings: list[tuple[int, ReadReport]] = []
         for number, (file, _) in enumerate(source._sources):
@@ -124,7 +139,8 @@ def time_slices(
         sample = texts.take(np.unique(spread.clip(0, total - 1)))
         settled = read_open_series(sample, options, windowing, "prediction", keeps_missing=True)
         windowing, conventions = settled.windowing, options.conventions or TableConventions()
-        order = _TimeOrder(texts, shelf, _times_reader(sample, windowing, conventions), max(1, size // 64))
+        times_of = partial(_times, windowing=windowing, conventions=conventions) if windowing.time else None
+        order = _TimeOrder(texts, shelf, times_of, max(1, size // 64))
         naming = _positions(source, (windowing.group, *windowing.quantity))
         others = sorted({*range(len(source.names))} - {*naming})
         marks = [at for at, found in zip(others, sample.first_texts(others), strict=True) if len({*found}) <= MAX_MARKS]
@@ -147,7 +163,11 @@ def time_slices(
                     runs = last_run + (np.diff(found.runs, prepend=-1) != 0)[is_new].cumsum()
                     added.append(found.take(is_new)._replace(runs=runs))
                     last_rows[found.group] = added[-1].times.max(), runs[-1]
-            count = sum(len(found.rows) for found in added) if windowing.resampled else len(new_rows)
+            count = (
+                sum(len(found.rows) for found in added)
+                if windowing.resampled
+                else columns.rows * len(new_rows) // len(rows)
+            )
             yield replace(columns, rows=count), added
             keys = [column.values for column in part.read(dict.fromkeys(naming, "word")).columns.values()]
             is_kept = _latest(times, keys, reach)
@@ -197,19 +217,11 @@ def _positions(source: TableFiles, names: Sequence[str]) -> list[int]:
     return [positions[name] if name in positions else folded[name.casefold()] for name in names if name]
 
 
-def _times_reader(
-    sample: TableFiles, windowing: Windowing, conventions: TableConventions
-) -> Callable[[TableFiles], Array] | None:
-    if not (positions := _positions(sample, (windowing.time, windowing.time_partner))):
-        return None
-    is_time = windowing.time_partner or conventions.time_format
-    kind = "time" if is_time else sample.read({positions[0]: None}, conventions).columns[positions[0]].kind
-
-    def times_of(part: TableFiles) -> Array:
-        columns = part.read(dict.fromkeys(positions, kind), conventions).columns.values()
-        return np.sum([numbers_as_times(column, windowing)[0].values for column in columns], 0)
-
-    return times_of
+def _times(part: TableFiles, windowing: Windowing, conventions: TableConventions) -> Array:
+    positions = _positions(part, (windowing.time, windowing.time_partner))
+    kinds = dict.fromkeys(positions, "time" if windowing.time_partner or conventions.time_format else None)
+    columns = part.read(kinds, conventions).columns.values()
+    return np.asarray(np.sum([numbers_as_times(column, windowing)[0].values for column in columns], 0))
 
 
 def _latest(times: Array, keys: list[Array], reach: float) -> Array:

@@ -74,6 +74,7 @@ class LongWindow:
         self.rows = rows
         self._step = windowing.step
         self._bucket_steps = max(1, ceil(rows / self._step / MAX_BUCKETS))
+        self._bucket_rows = self._bucket_steps * min(self._step, windowing.length)
         self._buckets = np.zeros((max(1, round(rows / self._step / self._bucket_steps)), 2, quantities))
         self._max_gap_rows = max(MAX_GAP_SHARE * rows, windowing.length + 2 * self._step)
         self._max_gap = self._max_gap_rows * windowing.period or inf
@@ -137,31 +138,28 @@ class LongWindow:
         bucket = self._buckets[bucket_number % len(self._buckets)]
         if not place:
             bucket[:] = 0
-        new_rows = self._new_rows(window)
-        bucket[0] += new_rows.sum(1)
-        bucket[1] += (new_rows * new_rows).sum(1)
+        bucket += self._step_sums(window).reshape(2, -1)
         if place + 1 == self._bucket_steps and bucket_number + 1 >= len(self._buckets):
-            levels, squares = self._buckets.sum(0) / (len(self._buckets) * self._bucket_steps * new_rows.shape[1])
+            levels, squares = self._buckets.sum(0) / (len(self._buckets) * self._bucket_rows)
             self._features = features_of_moments(levels, squares - levels * levels)
             if self._lost_rows and self._steps <= self._lost_until:
-                self._features = self._allowing_for_gap(levels, squares, self._bucket_steps * new_rows.shape[1])
+                self._features = self._allowing_for_gap(levels, squares)
         return self._features
 
     def add_all(self, times: Array, windows: Array) -> Array:
         """Do as `add` for each of the windows of a log, to the last bit."""
         features = np.full((len(times), len(self._unknown)), np.nan)
         if self.rows:
-            new_rows = self._new_rows(windows)
-            sums = np.concatenate([new_rows.sum(-1), (new_rows * new_rows).sum(-1)], -1)
+            sums = self._step_sums(np.asfortranarray(windows[..., -self._step - 2 :]))  # numpy is faster so
             follows_gap = abs(np.diff(times, prepend=self._time)) > self._max_gap
             self._time = float(times[-1])
             for first, end in pairwise([0, *(np.flatnonzero(follows_gap[1:]) + 1), len(times)]):
                 if follows_gap[first]:
                     self._steps, self._features = 0, self._unknown
-                features[first:end] = self._add_sums(sums[first:end], new_rows.shape[-1])
+                features[first:end] = self._add_sums(sums[first:end])
         return features
 
-    def _add_sums(self, sums: Array, step_rows: int) -> Array:
+    def _add_sums(self, sums: Array) -> Array:
         """Lay out the ring of buckets turn by turn, after the turn that the present one overwrites."""
         count, width, steps = len(self._buckets), sums.shape[1], self._steps + np.arange(len(sums))
         numbers, places = np.divmod(steps, self._bucket_steps)
@@ -182,23 +180,24 @@ class LongWindow:
         totals = by_place[:, 1:].cumsum(0)
         for place in range(1, count):  # in the order in which `add` rounds
             totals[:place] += by_place[place, :-1]
-        means = totals[slots % count, slots // count][ends_bucket] / (count * self._bucket_steps * step_rows)
+        means = totals[slots % count, slots // count][ends_bucket] / (count * self._bucket_rows)
         levels, squares = np.hsplit(means, 2)
         features = np.vstack([self._features, features_of_moments(levels, squares - levels * levels)])
         self._features = features[-1].copy()
         return np.asarray(features[ends_bucket.cumsum()])
 
-    def _new_rows(self, windows: Array) -> Array:
-        new_rows = without_spikes(windows[..., -self._step - 2 :])[..., -self._step :]
-        return np.ascontiguousarray(new_rows.clip(-MAX_OFFSET, MAX_OFFSET))  # how a sum rounds depends on the layout
+    def _step_sums(self, windows: Array) -> Array:
+        """Return the sums of the new rows and of their squares, row by row, so that any layout rounds alike."""
+        new_rows = without_spikes(windows[..., -self._step - 2 :])[..., -self._step :].clip(-MAX_OFFSET, MAX_OFFSET)
+        return np.asarray(sum(np.concatenate([new_rows, new_rows * new_rows], -2).T)).T
 
-    def _allowing_for_gap(self, levels: Array, squares: Array, bucket_rows: int) -> Array:
+    def _allowing_for_gap(self, levels: Array, squares: Array) -> Array:
         """Return the features nearest to those before a restart that the lost rows could have given.
 
         A gap cuts a piece out of a cycle, and a machine with a regular one would otherwise seem to run more or less.
         """
         share = self._lost_rows / self.rows
-        bucket_levels, bucket_squares = self._buckets.transpose(1, 0, 2) / bucket_rows
+        bucket_levels, bucket_squares = self._buckets.transpose(1, 0, 2) / self._bucket_rows
         level_slack = share * np.ptp(bucket_levels, axis=0)
         variance_slack = share * np.ptp(bucket_squares - 2 * levels * bucket_levels, axis=0) + level_slack**2
         variances = squares - levels * levels
