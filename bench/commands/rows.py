@@ -23,6 +23,17 @@ import sys, foglearn, pandas
 with foglearn.connect(sys.argv[1], timeout=120) as fleet:
     pandas.Series(fleet.infer("ridge", pandas.read_csv(sys.argv[2]), timeout=120).labels).to_csv(sys.stdout)
 """
+PREDICT_SCRIPT: Final = """
+import sys, foglearn
+for answer in foglearn.predict(*sys.argv[1:]):
+    print(answer)
+"""
+FLEET_PREDICT_SCRIPT: Final = """
+import sys, foglearn
+with foglearn.connect(sys.argv[1], timeout=120) as fleet:
+    for answer in fleet.predict("ridge", sys.argv[2], timeout=120):
+        print(answer)
+"""
 Costs: TypeAlias = tuple[Cost, Cost]
 """Ours, and the plain program's."""
 
@@ -83,6 +94,11 @@ def _predict_photos(site: Site, count: int) -> Costs:
     return site.run(*FOGCTL, "predict", site.model("photos"), folder), site.run(*PLAIN, "photos", graph, folder)
 
 
+def _predict_in_python(site: Site, rows: int) -> Costs:
+    file = site.input(write_table, rows)
+    return site.run(sys.executable, "-c", PREDICT_SCRIPT, site.model("ridge"), file), site.run(*PLAIN, "answers", file)
+
+
 def _load(site: Site, rows: int) -> Costs:
     file = site.input(write_table, rows)
     return site.run(sys.executable, "-c", LOAD_SCRIPT, site.model("ridge"), file), site.run(*PLAIN, "module", file)
@@ -122,10 +138,10 @@ def _infer(site: Site, rows: int) -> Costs:
     return site.run_on_fleet(*FOGCTL, "infer", "ridge", file, *site.broker_options), site.run(*PLAIN, "answers", file)
 
 
-def _infer_in_python(site: Site, rows: int) -> Costs:
+def _infer_in_python(site: Site, rows: int, script: str = INFER_SCRIPT) -> Costs:
     file = site.input(write_table, rows)
     site.serve("ridge")
-    ours = site.run_on_fleet(sys.executable, "-c", INFER_SCRIPT, f"127.0.0.1:{site.port}", file)
+    ours = site.run_on_fleet(sys.executable, "-c", script, f"127.0.0.1:{site.port}", file)
     return ours, site.run(*PLAIN, "answers", file)
 
 
@@ -143,6 +159,7 @@ ROWS: Final = {
     "predict_table": Row("`fogctl predict`, a table", _predict_table, TABLES, "rows", runs=2),
     "predict_csv": Row("`fogctl predict --csv`", partial(_predict_table, options=("--csv",)), TABLES, "rows"),
     "predict_log": Row("`fogctl predict --alarms`", _predict_log, LOGS, "rows"),
+    "python_predict": Row("`foglearn.predict`", _predict_in_python, TABLES, "rows"),
     "load": Row("`foglearn.load(FILE)(table)`", _load, TABLES, "rows"),
     "sim": Row("`fogctl sim`", _sim, (4, 40), "nodes"),
     "train_photos": Row("`fogctl train`, photos", _train_photos, PHOTOS, "photos"),
@@ -153,6 +170,7 @@ ROWS: Final = {
     "push": Row("`fogctl model push`", _push, (4, 40), "MB"),
     "pull": Row("`fogctl model pull`", _pull, (4, 40), "MB"),
     "infer": Row("`fogctl infer`", _infer, TABLES, "rows"),
+    "fleet_predict": Row("`fleet.predict`", partial(_infer_in_python, script=FLEET_PREDICT_SCRIPT), TABLES, "rows"),
     "fleet_infer": Row("`fleet.infer`", _infer_in_python, TABLES, "rows"),
     **{
         f"http_{form}": Row(f"HTTP, {title}", partial(_json_to_ridge, form=form), (1,), "rows")

@@ -22,14 +22,15 @@ from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pac
 MAX_TIMESTAMP_S: Final = 1e11
 """A larger timestamp would be after the year 5138, so it must be in a smaller unit than seconds."""
 
-DATATYPES: Final[dict[np.dtype[Any], Any]] = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
+NUMPY_DTYPES: Final = {name: np.dtype(dtype) for name, dtype in DTYPES.items()}
+DATATYPES: Final[dict[np.dtype[Any], Any]] = {dtype: name for name, dtype in NUMPY_DTYPES.items()}
 
 
 def tensor_array(tensor: InferTensor) -> NDArray[Any]:
     """Return a validated tensor as an array, which is a view of its data unless it holds strings."""
     if tensor.datatype == "BYTES":
         return np.array(unpack_texts(tensor.data, prod(tensor.shape)), object).reshape(tensor.shape)
-    return np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data)
+    return np.ndarray(tensor.shape, NUMPY_DTYPES[tensor.datatype], tensor.data)
 
 
 def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:

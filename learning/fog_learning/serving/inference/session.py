@@ -22,7 +22,7 @@ from fog_common.wire.serving.deployment import Release
 from fog_learning.data.images.pixels import Framing
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
-from fog_learning.serving.inference.arrays import has_nan, tensor_array
+from fog_learning.serving.inference.arrays import NUMPY_DTYPES, has_nan, tensor_array
 from fog_learning.serving.inference.baseline_feed import baseline_feed
 from fog_learning.serving.inference.boxes import named_boxes, with_boxes_in_photos, with_min_score
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
@@ -117,8 +117,9 @@ class ModelSession:
         self._max_batch = max_batch
         self._output_names = [spec.name for spec in signature.outputs]
         self._pads_outputs = bool(signature.length_outputs)
-        self._current_batch = 0, graph.options()
-        """Number and options of the newest batch."""
+        self._newest_batch = 0
+        self._options_by_batch: dict[int, Terminable] = {}
+        """Those of the newest batch. They belong to whoever pops them: the next batch, or an interruption."""
         self._interrupted_batch = 0
         if signature.own_scale and release.scale is None:
             raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
@@ -171,17 +172,16 @@ class ModelSession:
 
     def begin_batch(self, batch: int) -> Terminable:
         """Return the run options for the batch with this number, through which it can be interrupted."""
-        options = self.graph.options()
-        self._current_batch = batch, options
+        options = self._options_by_batch.pop(self._newest_batch, None) or self.graph.options()
+        self._newest_batch, self._options_by_batch[batch] = batch, options
         if self._interrupted_batch == batch:
-            options.terminate = True
+            self.interrupt(batch)
         return options
 
     def interrupt(self, batch: int) -> None:
         """Cancel the batch with this number. Another thread may call this before, while or after it runs."""
         self._interrupted_batch = batch
-        batch_number, options = self._current_batch
-        if batch_number == batch:
+        if options := self._options_by_batch.pop(batch, None):
             options.terminate = True
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
@@ -230,7 +230,7 @@ class ModelSession:
         self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
         for spec, output in zip(self.signature.outputs, outputs, strict=True):
             shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
-            if output.dtype != DTYPES[spec.datatype] or (
+            if output.dtype != NUMPY_DTYPES[spec.datatype] or (
                 output.shape != shape and not shape_matches(output.shape, shape)
             ):
                 raise BadRun(
