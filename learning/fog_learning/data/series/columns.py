@@ -283,8 +283,8 @@ class _SeriesReader:
             rows_by_name = {name: rows for name, rows in rows_by_name.items() if name in kept or name in wanted}
         values, qualities = self._good_values(table, layout, columns)
         rows_by_name = self._under_the_jobs_names(rows_by_name)
-        if tags := self._split_tags(rows_by_name):
-            rows_by_name, group = long_table.by_machine(rows_by_name, tags, table.rows)
+        if pairs := self._split_tags(rows_by_name):
+            rows_by_name, group = long_table.by_machine(rows_by_name, pairs, table.rows)
         rows_by_name |= {feature: rows_by_name[name] for name, feature in self._matches(rows_by_name).items()}
         numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
         absent = [repr(name) for name in self.options.features if name not in numeric and name not in rows_by_name]
