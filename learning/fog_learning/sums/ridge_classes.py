@@ -28,6 +28,8 @@ MIN_RELATIVE_SPREAD: Final = 0.01
 """The least standard deviation of a margin, as a share of its mean. It keeps the scores finite on noiseless data."""
 MAX_RIVAL_DISTANCE: Final = 16
 """A class is compared with this many before and after it. With many classes, these are a sample of all pairs."""
+MAX_PAIRS: Final = 8192
+"""With hundreds of classes the distance shrinks, since each pair costs time and memory."""
 MIN_MARGIN, MAX_FACTOR = 0.01, 1e9
 BISECTIONS: Final = 48
 
@@ -116,7 +118,7 @@ def _class_pairs(class_count: int) -> tuple[Array, Array]:
     numbers = np.arange(class_count)
     distances = np.abs(numbers[:, None] - numbers)
     distances = np.minimum(distances, class_count - distances)
-    first, second = np.nonzero((distances > 0) & (distances <= MAX_RIVAL_DISTANCE))
+    first, second = np.nonzero((distances > 0) & (distances <= min(MAX_RIVAL_DISTANCE, MAX_PAIRS // (2 * class_count))))
     return first, second
 
 

@@ -18,7 +18,7 @@ from fog_common.wire.data.recorded_tables import recorded_name
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.stats.source import read_dataset_columns
+from fog_learning.data.stats.measure import read_dataset_columns
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
 from fog_learning.job.table_format import TableFormat
 from foglearn.jobfile import checked_spec

@@ -16,8 +16,8 @@ from fog_learning.data.series.column_matching import split_tags
 from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
 from fog_learning.data.series.layout import read_any_layout
 from fog_learning.data.series.timeline import format_time
+from fog_learning.data.stats.measure import read_dataset_columns
 from fog_learning.data.stats.series_pattern import by_quantity
-from fog_learning.data.stats.source import read_dataset_columns
 from fog_learning.data.tables.reader import open_table
 from fog_learning.job.table_format import TableFormat
 from fog_learning.validation.job_reader import job_from

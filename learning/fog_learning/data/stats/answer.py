@@ -68,10 +68,9 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
 
 def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
-    from fog_learning.data.stats.measure import measure_dataset, survey_dataset
+    from fog_learning.data.stats.measure import measure_dataset, read_dataset_columns, survey_dataset
     from fog_learning.data.stats.pooling import bin_limits
     from fog_learning.data.stats.series_pattern import by_quantity
-    from fog_learning.data.stats.source import read_dataset_columns
 
     request = order.query.request
     try:

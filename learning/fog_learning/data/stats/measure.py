@@ -27,8 +27,8 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.rounding import rounded_moments
-from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
-from fog_learning.data.tables.reader import Column
+from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_table_columns
+from fog_learning.data.tables.reader import TABLE_SUFFIXES, Column
 from fog_learning.job.table_format import TableFormat
 
 Array = np.ndarray[Any, Any]
@@ -37,6 +37,21 @@ MAX_LIKELY_CLASSES: Final = 100
 """An integer column with at most this many distinct values may hold classes."""
 MAX_MAGNITUDE: Final = 1e90
 """Larger numbers, infinity among them, count as missing."""
+
+
+def read_dataset_columns(
+    name: str, path: Path, label: str, format: TableFormat, may_sample: bool = False
+) -> DatasetColumns:
+    """Read all rows of a data set, those for testing too, or with `may_sample` some of a large table without a label.
+
+    Raises:
+        DataError: The files cannot be read.
+    """
+    if path.name.lower().endswith(TABLE_SUFFIXES) and path.is_file():
+        return read_table_columns((path,), (), label, format, may_sample)
+    from fog_learning.data.stats.other_sources import read_columns
+
+    return read_columns(name, path, label, format, may_sample)
 
 
 def survey_dataset(

@@ -23,7 +23,8 @@ from fog_learning.data.job_options import load_options
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.sounds.folders import RECORDINGS
-from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
+from fog_learning.data.stats.measure import read_dataset_columns
+from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.job.sections import JobFile
 

@@ -1,4 +1,4 @@
-"""Presents a node's data set as columns, whatever its format, so that `fogctl data stats` can measure them.
+"""The columns that `fogctl data stats` measures, and how they are read from a table.
 
 Column names are sent to the operator, so care is taken that a row of data is never reported as a header.
 """
@@ -15,7 +15,7 @@ from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_tabl
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.series.layout import read_any_layout
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
-from fog_learning.data.tables.reader import TABLE_SUFFIXES, Column, open_table
+from fog_learning.data.tables.reader import Column, open_table
 from fog_learning.job.table_format import TableFormat
 
 MAX_NAME_CHARS: Final = 100
@@ -37,21 +37,6 @@ class DatasetColumns:
     """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
     all_rows: int = 0
     """The rows of the whole table, if these are only a sample."""
-
-
-def read_dataset_columns(
-    name: str, path: Path, label: str, format: TableFormat, may_sample: bool = False
-) -> DatasetColumns:
-    """Read all rows of a data set, those for testing too, or with `may_sample` some of a large table without a label.
-
-    Raises:
-        DataError: The files cannot be read.
-    """
-    if path.name.lower().endswith(TABLE_SUFFIXES) and path.is_file():
-        return read_table_columns((path,), (), label, format, may_sample)
-    from fog_learning.data.stats.other_sources import read_columns
-
-    return read_columns(name, path, label, format, may_sample)
 
 
 def read_table_columns(

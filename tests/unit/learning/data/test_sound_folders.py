@@ -18,7 +18,7 @@ from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import compute_moments
 from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.data.sound import decode_sound
-from fog_learning.data.stats.source import read_dataset_columns
+from fog_learning.data.stats.measure import read_dataset_columns
 from fog_learning.data.train_test import split_for_evaluation
 from fog_learning.job.sections import Data
 from fog_learning.job.table_format import TableFormat

@@ -7,7 +7,7 @@ from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.contents import describe_dataset
 from fog_learning.data.images.rows import DEFAULT_SIZE
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.stats.source import read_dataset_columns
+from fog_learning.data.stats.measure import read_dataset_columns
 from fog_learning.job.table_format import TableFormat
 
 
