@@ -20,7 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.base import LoadOptions
+from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.series.columns import SeriesColumns, read_open_series
 from fog_learning.data.series.machines import Array, GroupRows, rows_by_group
 from fog_learning.data.series.quality import MAX_MARKS
@@ -77,7 +77,8 @@ class _Texts:
 
         self.starts = [0]
         """The first row of each batch, and the number of all rows."""
-        first = next(source.parts())  # it knows the order of day and month
+        if (first := next(source.parts(), None)) is None:  # a part knows the order of day and month
+            raise DataError(f"{source.files[0]} has no rows", "the table has no rows")
         self._source = replace(_Rows(*(getattr(first, each.name) for each in fields(first))), _sources=source._sources)
         self._batches: list[tuple[int, Callable[[], Batch]]] = []
         self._endings: list[tuple[int, ReadReport]] = []
