@@ -33,6 +33,7 @@ def request_costs(site: Site, rows: int, model: str, form: Form, keep_alive: boo
     with subprocess.Popen(command, env=site.environment) as plain:
         try:
             _wait_for_port(plain, plain_port)
+            site.wait_until_quiet()
             servers = {
                 url: list(
                     map(psutil.Process, [site.fleet.processes["agent-1"].pid, *site.fleet.workers_of("agent-1")])

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
@@ -31,6 +32,8 @@ print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6)
 sys.exit(status != 0)
 """
 """Starts a program and prints its cost. A direct child would inherit the benchmark's own peak memory."""
+QUIET_CPU_S: Final = 0.05
+"""A fleet that spends less in a second is idle."""
 TRAININGS: Final[dict[str, tuple[Callable[[Path, int], None], int, tuple[str, ...]]]] = {
     "ridge": (write_table, 10_000, ()),
     "mlp": (write_table, 10_000, ("--set", "model={name: mlp}", "--set", "train={rounds: 2}")),
@@ -73,9 +76,18 @@ class Site(ExitStack):
 
     def run_on_fleet(self, *command: object) -> Cost:
         """Run a program, and add to its CPU time what the broker, the coordinator and the nodes spend meanwhile."""
+        self.wait_until_quiet()
         before_s = meters.cpu_s(self._fleet_processes())
         cost = self.run(*command)
         return cost._replace(cpu_s=cost.cpu_s + meters.cpu_s(self._fleet_processes()) - before_s)
+
+    def wait_until_quiet(self) -> None:
+        """Wait for the end of what earlier commands have left the fleet to do, such as exports, for up to a minute."""
+        for _ in range(60):
+            before_s = meters.cpu_s(self._fleet_processes())
+            time.sleep(1.0)
+            if meters.cpu_s(self._fleet_processes()) - before_s < QUIET_CPU_S:
+                return
 
     def input(self, write: Callable[[Path, int], None], size: int) -> str:
         """Return the name of the input that `write` makes for this size."""

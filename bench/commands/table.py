@@ -33,7 +33,8 @@ def measure(names: Sequence[str] = (), only_size: int | None = None) -> Results:
                     break
                 ours, plain = map(min, zip(*runs, strict=True))
                 _print_line(cells(row, size, ours, plain))
-                results |= figures(name if size == row.sizes[0] else f"{name}_x10", ours, plain)
+                if size in row.sizes:
+                    results |= figures(name if size == row.sizes[0] else f"{name}_x10", ours, plain)
     if failures:
         raise SystemExit("\n".join(failures))
     return {name: result for name, result in results.items() if name in BOUNDS}
