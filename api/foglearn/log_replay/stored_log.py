@@ -85,8 +85,10 @@ class StoredLog:
         """Yield the rows in order, each time with the mask of the marked faults."""
         for load in series.parts:
             found, label = load()
-            is_fault = label and np.array([word in self.fault_marks for word in (*label.words, "")])[label.values]
-            yield found, is_fault if self.has_marks else None
+            if label and self.has_marks:
+                yield found, np.array([word in self.fault_marks for word in (*label.words, "")])[label.values]
+            else:
+                yield found, None
 
     def summary(self, windows: int) -> str:
         """Raises DataError if there is no window."""

@@ -20,7 +20,8 @@ def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str
     numbers = np.full(len(arrays[spec.name]), baselines.number_of(""), np.int64)
     if MACHINE_INPUT in arrays:
         names = arrays[MACHINE_INPUT].ravel().tolist()
-        numbers[:] = [*map({name: baselines.number_of(name) for name in {*names}}.get, names)]
+        by_name = {name: baselines.number_of(name) for name in {*names}}
+        numbers[:] = [by_name[name] for name in names]
     if signature.image:
         return {spec.name: arrays[spec.name], MACHINE_INPUT: numbers}
     windows = arrays[spec.name].astype(np.float64, copy=False)
