@@ -36,7 +36,8 @@ from fog_learning.sums.baseline.photos.fitter import PhotoFitter
 from fog_learning.sums.baseline.photos.outputs import patches_of
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, PeriodRecording
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
-from foglearn.answers.local_model import LocalModel, open_model
+from foglearn.answers.local_model import LocalModel
+from foglearn.answers.opening import open_model
 from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.prediction import Asker, Prediction
 from foglearn.pretrained import with_pretrained_base

@@ -28,7 +28,7 @@ from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.messages import Answer
 from fog_common.errors import FogError
 from fog_learning.serving.inference.baseline_answers import Deadband
-from foglearn.answers.local_model import open_model
+from foglearn.answers.opening import open_model
 from foglearn.answers.stream import Answers
 from foglearn.log_replay.series_replay import runs_of
 

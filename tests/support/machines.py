@@ -99,4 +99,6 @@ class Trained:
 
     def alarm_rows(self, table, machine=""):
         """Return the row at which each alarm begins."""
-        return [pd.Timestamp(alarm["start"]).timestamp() - START for alarm in self.replay(table, machine)["alarms"]]
+        return [
+            pd.Timestamp(alarm["start"][:19]).timestamp() - START for alarm in self.replay(table, machine)["alarms"]
+        ]

@@ -18,8 +18,9 @@ from fog_learning.core.arrays import Array
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.flat_answers import locates_anomalies
 from foglearn.answers.files import ALL_SOURCES, as_files, parse_source_files, read_request_file
-from foglearn.answers.local_model import LocalModel, open_model
+from foglearn.answers.local_model import LocalModel
 from foglearn.answers.named_camera import NamedCamera
+from foglearn.answers.opening import open_model
 from foglearn.answers.rows import read_rows
 from foglearn.answers.scoring import Answer, Scoring
 from foglearn.long_work import long_work

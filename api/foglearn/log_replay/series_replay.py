@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from math import isfinite
 from typing import Any, Final
 
@@ -190,6 +191,8 @@ class SeriesReplay:
 
     def _describe(self, span: Span) -> dict[str, Any]:
         start, end = self._time_texts(np.array([span.start, span.end]))
+        if self.has_timestamps and not start.endswith("Z"):  # programs get the offset of this computer's zone
+            start, end = (text + datetime.fromisoformat(text).astimezone().isoformat()[-6:] for text in (start, end))
         seconds = span.end - span.start + HOUR_S * sum(span.first < row <= span.last for row in self._turned_back)
         times = {"start": start, "end": end, "duration_s": seconds if self.has_timestamps else None}
         return {"machine": self.series.machine, **times, "rows": span.last - span.first + 1}

@@ -145,7 +145,7 @@ def predict(
     """Run the model of a finished job on the samples in a file, or on a video or a camera, on this machine."""
     from fogctl.show.answers import print_answers
     from foglearn.answers.files import parse_table_format
-    from foglearn.answers.local_model import open_model
+    from foglearn.answers.opening import open_model
     from foglearn.answers.stream import AnswerOptions, Answers
     from foglearn.answers.video_source import is_video, video_source
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fog_common.wire.text import duration_words, format_list, printable
-from fogctl.show.answer_csv import causes_text
+from fogctl.show.answer_csv import as_written, causes_text
 from fogctl.show.output import format_full_table
 
 
@@ -30,7 +30,7 @@ def alarm_lines(predictions: dict[str, Any]) -> list[str]:
 
 
 def _start(span: dict[str, Any]) -> str:
-    return printable(f"{span['machine']} {span['start']}".lstrip())
+    return printable(f"{span['machine']} {as_written(span['start'])}".lstrip())
 
 
 def _length(alarm: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -62,7 +63,13 @@ def alarm_columns(alarms: Sequence[Answer]) -> Columns:
     columns = {
         key: [_cell(alarm[key]) for alarm in alarms] for key in ("machine", "start", "end", "duration_s", "peak")
     }
+    columns |= {key: [as_written(alarm[key]) for alarm in alarms] for key in ("start", "end")}
     return {**columns, "cause": [_as_text(causes_text(alarm["causes"])) for alarm in alarms]}
+
+
+def as_written(time: str) -> str:
+    """Leave out the offset that an alarm's time has been given because its log names no zone."""
+    return re.sub(r"[+-]\d\d:\d\d$", "", time)
 
 
 def box_columns(answers: Iterable[Answer], key: str, title: str) -> Columns:

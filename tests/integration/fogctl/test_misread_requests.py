@@ -24,7 +24,8 @@ from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn, Inputs
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.messages import UNKNOWN_WORD, InferRequest, InputWarning
-from foglearn.answers.local_model import LocalModel, open_model
+from foglearn.answers.local_model import LocalModel
+from foglearn.answers.opening import open_model
 from foglearn.prediction import input_arrays, names_its_columns
 from support.answers import answers_of, predict
 from support.entry import ManualWorker

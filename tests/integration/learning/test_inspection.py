@@ -24,7 +24,7 @@ from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 from fog_learning.training.backends.baseline.photos import PhotoBaselineBackend
 from fog_learning.validation.job_reader import job_from
-from foglearn.answers.local_model import open_model
+from foglearn.answers.opening import open_model
 from foglearn.pretrained import with_pretrained_base
 from foglearn.training import choose_local_job
 from support.example_projects import fogctl

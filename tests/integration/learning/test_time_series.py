@@ -17,7 +17,7 @@ from fog_learning.data.loading import load_dataset
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from foglearn.answers.local_model import open_model
+from foglearn.answers.opening import open_model
 from foglearn.answers.rows import read_rows
 from support.answers import answers_of
 from support.example_projects import EXAMPLES, fogctl

@@ -12,7 +12,7 @@ from PIL import Image
 
 from fog_common.errors import WireError
 from foglearn.answers.drawing import draw_answers
-from foglearn.answers.local_model import open_model
+from foglearn.answers.opening import open_model
 from foglearn.prediction import Prediction
 from support.answers import answers_of
 from support.cameras import image_signature, write_clip
