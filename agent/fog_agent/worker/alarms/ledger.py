@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.worker.alarms.episodes import LiveEpisode
-from fog_agent.worker.monitor.sampling import TokenBucket
+from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.serving.alarms import Episode
 
 SAVE_ALL_EVERY_S: Final = 900.0
