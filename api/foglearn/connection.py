@@ -510,7 +510,7 @@ class Fleet:
                 files, or declares an image or a sound, takes a list of the files' paths or contents, and a text model a
                 list of texts.
             node: Ask only this node; by default any, and the next if it fails.
-            timeout: Seconds for each request including retries. A request has at most 256 samples.
+            timeout: Seconds for each request including retries. A request has at most 256 samples, or 1 024 rows of a table.
 
         Returns:
             The outputs for all samples. Its `warnings`, such as of an unknown word, are also issued as Python warnings.

@@ -41,10 +41,9 @@ from fog_learning.serving.inference.pieces import join_pieces
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import Encoding, media_array, media_requests
 
-MAX_REQUEST_BYTES: Final = 1 << 19
-MAX_REQUEST_ROWS: Final = 256
-MIN_ROW_BYTES: Final = MAX_REQUEST_BYTES // MAX_REQUEST_ROWS
-"""A row counts as at least so large, which bounds the rows of a request."""
+MIN_ROW_BYTES: Final = 2048
+MIN_TABLE_ROW_BYTES: Final = 512
+"""A row counts as at least so large, which bounds the rows of a request, and so the time that a slow node needs."""
 
 
 class _Route(Protocol):
@@ -406,7 +405,8 @@ def _requests(arrays: list[Array], signature: Signature, request_bytes: int) -> 
         step = 1
         if signature.batches:
             output_bytes = sum(8 * prod(spec.concrete_shape(1, 1)) for spec in signature.outputs)
-            step = max(1, request_bytes // max(MIN_ROW_BYTES, output_bytes, sum(x[:1].nbytes for x in arrays)))
+            min_bytes = MIN_TABLE_ROW_BYTES if signature.features and not signature.windows else MIN_ROW_BYTES
+            step = max(1, request_bytes // max(min_bytes, output_bytes, sum(x[:1].nbytes for x in arrays)))
         parts = [[x[start : start + step] for x in arrays] for start in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]

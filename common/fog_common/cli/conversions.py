@@ -7,6 +7,7 @@ that a service would hold for good.
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
@@ -36,9 +37,19 @@ def _skip_needless_conversions(parameters: list[Any]) -> list[Any]:
     return parameters
 
 
+def _is_plain_text(value: Any) -> bool:
+    return isinstance(value, str) and value.isascii()
+
+
 def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
     may_be_absent = value is None and (ctx.resilient_parsing or not parameter.required)
-    has_type = type(value) is parameter.type_descriptor.annotation and (not isinstance(value, str) or value.isascii())
+    annotation = parameter.type_descriptor.annotation
+    if annotation is Path and _is_plain_text(value):
+        value, has_type = Path(value), True
+    elif annotation == list[str]:
+        has_type = bool(value) and all(map(_is_plain_text, value))
+    else:
+        has_type = _is_plain_text(value) if annotation is str else type(value) is annotation
     if not (may_be_absent or has_type):
         return type(parameter).process_value(parameter, ctx, value)
     return parameter.callback(ctx, parameter, value) if parameter.callback else value

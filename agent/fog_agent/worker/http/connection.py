@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable
 from functools import lru_cache
+from http import HTTPStatus
 from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
@@ -26,6 +27,7 @@ MAX_READ_BYTES: Final = 65_536
 """The size of one socket read. A connection holds about two, which the memory budget for bodies does not count."""
 MAX_PIPELINED_REQUESTS: Final = 8
 """How many requests on a connection may wait behind the one that is being answered."""
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 class HttpRequest:
@@ -107,7 +109,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         request.is_answered = True
         request.keeps_alive &= not self._is_closing
         body = b"" if request.method == "HEAD" else response.body
-        self._write(response.head(request.keeps_alive) + body[:MAX_READ_BYTES])
+        self._write(_head(response, request.keeps_alive) + body[:MAX_READ_BYTES])
         if len(body) > MAX_READ_BYTES:
             self._write(memoryview(body)[MAX_READ_BYTES:])
         self.waiting_since = time.monotonic()
@@ -278,7 +280,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
 
 def closing_response(error: HttpError) -> bytes:
-    return error_response(error).head(keeps_alive=False) + error.body
+    return _head(error_response(error), keeps_alive=False) + error.body
 
 
 @lru_cache(maxsize=16)
@@ -297,3 +299,13 @@ def _headers_too_large_error() -> HttpError:
     return HttpError(
         "too_large", f"a request may have at most {MAX_HEADER_BYTES} bytes of headers and {MAX_HEADERS} headers", 431
     )
+
+
+def _head(response: HttpResponse, keeps_alive: bool) -> bytes:
+    lines = [f"{name}: {value}\r\n" for name, value in response.headers.items()]
+    if not keeps_alive:
+        lines.append("connection: close\r\n")
+    return (
+        f"HTTP/1.1 {response.status} {_PHRASES[response.status]}\r\ncontent-length: {len(response.body)}\r\n"
+        f"content-type: {response.media_type}\r\n{''.join(lines)}\r\n"
+    ).encode()

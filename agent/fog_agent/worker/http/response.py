@@ -7,7 +7,6 @@ read those, and because the protocol's parameters cannot hold lists. `request.py
 from __future__ import annotations
 
 from collections.abc import Mapping
-from http import HTTPStatus
 from math import prod
 from typing import Any, Final, NamedTuple
 
@@ -29,7 +28,6 @@ RESPONSE_COPIES: Final = 4
 """The copies of a response while it is encoded and sent."""
 CLASS_ROW_BYTES: Final = 40
 """The Python objects for one row of CLASS_OUTPUT."""
-_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 class HttpResponse(NamedTuple):
@@ -37,15 +35,6 @@ class HttpResponse(NamedTuple):
     status: int = 200
     headers: Mapping[str, object] = {}
     media_type: str = "application/json"
-
-    def head(self, keeps_alive: bool) -> bytes:
-        lines = [f"{name}: {value}\r\n" for name, value in self.headers.items()]
-        if not keeps_alive:
-            lines.append("connection: close\r\n")
-        return (
-            f"HTTP/1.1 {self.status} {_PHRASES[self.status]}\r\ncontent-length: {len(self.body)}\r\n"
-            f"content-type: {self.media_type}\r\n{''.join(lines)}\r\n"
-        ).encode()
 
 
 def error_response(error: HttpError) -> HttpResponse:

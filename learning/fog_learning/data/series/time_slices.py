@@ -25,7 +25,7 @@ from fog_learning.data.series.columns import SeriesColumns, read_open_series
 from fog_learning.data.series.machines import Array, GroupRows, rows_by_group
 from fog_learning.data.series.quality import MAX_MARKS
 from fog_learning.data.series.time_column import numbers_as_times
-from fog_learning.data.series.timeline import _is_night_of_change
+from fog_learning.data.series.timeline import is_night_of_change
 from fog_learning.data.tables.column_roles import all_column_positions
 from fog_learning.data.tables.reader import Table, TableFiles
 from fog_learning.data.tables.reader.parts import HeldRows
@@ -132,7 +132,7 @@ def time_slices(
     A slice's `rows` counts only what it adds. `report` gets how many rows are done, and of how many.
     Raises DataError also for what only the whole log settles, such as its rate.
     """
-    lines = sum(size.rows for file, positions in source._sources for size in file.measure(positions))
+    lines = source.count_rows()
     with Shelf(1) as shelf:
         texts = _Texts(source, shelf, lambda rows: report(rows // 4, lines))
         total, size = texts.starts[-1], max(1, SLICE_VALUES // (len(source.names) + 4))
@@ -199,7 +199,7 @@ class _TimeOrder:
         """Return the ends of up to `count` equal slices. None lies in a night in which a local clock may change."""
         times = np.concatenate(self._samples)
         ends = np.unique(np.quantile(times, np.arange(1, count) / count, method="lower"))
-        return [*ends[(ends > times.min()) & ~(is_local & _is_night_of_change(ends.clip(0)))].tolist(), inf]
+        return [*ends[(ends > times.min()) & ~(is_local & is_night_of_change(ends.clip(0)))].tolist(), inf]
 
     def between(self, start: float, end: float) -> tuple[Array, Array]:
         found = []

@@ -203,7 +203,7 @@ def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Ar
     if not (steps > 0).any():
         return changes
     period = float(np.median(steps[steps > 0]))
-    is_night = _is_night_of_change(times[1:])
+    is_night = is_night_of_change(times[1:])
     is_hour_short = abs(steps + HOUR_S - period) <= HOUR_S / 12  # within five minutes
     is_jump = is_night & (steps > -HOUR_S) & ((steps < 0) | (is_hour_short & (steps != 0)))
     # A step back by just an hour in the middle of a log counts on whatever date.
@@ -242,13 +242,13 @@ def without_skipped_hours(changes: ClockChanges) -> ClockChanges:
     if not len(steps):
         return changes
     is_skip = (
-        (steps > HOUR_S) & (abs(steps - HOUR_S - np.median(steps)) <= HOUR_S / 12) & _is_night_of_change(times[:-1])
+        (steps > HOUR_S) & (abs(steps - HOUR_S - np.median(steps)) <= HOUR_S / 12) & is_night_of_change(times[:-1])
     )
     shifts = HOUR_S * np.searchsorted(times[:-1][is_skip], changes.times)
     return ClockChanges(changes.times - shifts, changes.shifts - shifts, changes.notes)
 
 
-def _is_night_of_change(times: Array) -> Array:
+def is_night_of_change(times: Array) -> Array:
     """Clocks change on a Sunday before 04:00, and only in certain months. 1970 began on a Thursday."""
     is_night = (times - 3 * DAY_S) % (7 * DAY_S) < 4 * HOUR_S
     months = times[is_night].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1

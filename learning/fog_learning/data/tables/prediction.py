@@ -87,10 +87,7 @@ def read_prediction_table(
         kinds[selection.id] = "word"
     if selection.label is not None:
         kinds[selection.label] = None if options.regression else "word"
-    parts, file_rows = iter([source]), 0
-    if in_parts and source.is_large():
-        parts = source.parts()
-        file_rows = sum(size.rows for each, positions in source._sources for size in each.measure(positions))
+    parts, file_rows = (source.parts(), source.count_rows()) if in_parts and source.is_large() else (iter([source]), 0)
     notes: dict[str, None] = {}
     findings = _Findings()
     for part in parts:

@@ -17,7 +17,6 @@ from fog_agent.worker.http.response import encode_answer, model_metadata
 from fog_common.errors import WireError
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.data.media import ImageInput
-from fog_common.wire.serving.deployment import Release
 from fog_coordinator.serving.rollout_candidate import _breaking_changes
 from fog_learning.data.images.pixels import decode_photo
 from fog_learning.models.boxes import Detections
@@ -63,8 +62,7 @@ def ask(model, rows):
 
 
 def loaded(image=PADDED):
-    files = spot_files(image)
-    return LoadedDetector(files.full_model_bytes, Release(version=1, export=files.export))
+    return LoadedDetector(LocalModel.of_export("spots", spot_files(image))._session)
 
 
 def assert_frames_the_spots(boxes, scale=1):

@@ -82,6 +82,10 @@ class TableFiles:
                 f"it needs more memory than is free; {REMEDY}",
             ) from None
 
+    def count_rows(self) -> int:
+        """Count the rows quickly, for showing progress. Empty lines and headers may be among them."""
+        return sum(size.rows for file, positions in self._sources for size in file.measure(positions))
+
     def is_large(self) -> bool:
         return is_large(self._sources)
 

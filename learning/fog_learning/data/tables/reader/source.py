@@ -9,11 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from fog_common.system.memory import has_resource_limit
 from fog_learning.data.errors import DataError
 
-if has_resource_limit():  # Arrow's own allocator reserves 1 GB at once. This must precede the import of pyarrow.
-    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+# Arrow's own allocator reserves 1 GB at once, and keeps what is freed. This must precede the import of pyarrow.
+os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
 
 MAX_TABLE_BYTES: Final = 2_000_000_000
 """The limit on the unpacked text files of a table that is read whole."""
