@@ -91,8 +91,8 @@ def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | Non
         except FogError as error:
             problems.append(error)
     if as_json:
-        combined_error = type(problems[0])("; ".join(map(str, problems))) if problems else None
-        if combined_error:
+        if problems:
+            combined_error = type(problems[0])("; ".join(map(str, problems)))
             document = json_envelope.error_json(combined_error, combined_error.exit_code)
         else:
             document = json_envelope.success_json(msgspec.to_builtins(results))

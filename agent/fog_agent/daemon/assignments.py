@@ -75,10 +75,10 @@ class AssignmentTracker:
 
         It has the placement's version (`view`), whether that lists only some tasks (`partial`), and its MAC.
         """
-        other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
         return tuple(
             RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac)
-            for table in other_tables
+            for table in self.tables.values()
+            if table.job not in running_jobs
         )
 
     def fallback_table(self, job: str) -> DesiredJob | None:
@@ -151,22 +151,21 @@ class AssignmentTracker:
 
     def _store_tables(self, tables: Iterable[DesiredJob]) -> None:
         for received_table in tables:
-            self._awaiting_model.pop(received_table.job, None)
             table = received_table
-            stored_table = self.tables.get(received_table.job)
-            if stored_table is not None and self._would_stop_serving(received_table, stored_table):
-                self._awaiting_model[received_table.job] = received_table
-                table = replace(stored_table, devices=received_table.devices)
+            self._awaiting_model.pop(table.job, None)
+            stored_table = self.tables.get(table.job)
+            if stored_table is not None and self._would_stop_serving(table, stored_table):
+                self._awaiting_model[table.job] = table
+                table = replace(stored_table, devices=table.devices)
             if stored_table is None or _stable_fields(stored_table) != _stable_fields(table):
                 self.tables[table.job] = table
                 self._effects.append(StoreTable(table.job, table))
 
     def _drop_ended(self, jobs: Iterable[tuple[str, float]]) -> None:
         """Drop the tables of these jobs, each given as its name and submission time."""
-        stored_jobs = [
-            job for job, submitted_at in jobs if job in self.tables and self.tables[job].submitted_at == submitted_at
-        ]
-        self.drop(dict.fromkeys(stored_jobs))  # without duplicates, in order
+        for job, submitted_at in jobs:
+            if job in self.tables and self.tables[job].submitted_at == submitted_at:
+                self.drop([job])
 
     def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
         """Return whether the new table needs missing model files that the stored one does not need."""

@@ -116,8 +116,7 @@ class StatsQueryHandler:
 
     def on_measured(self, answer: StatsAnswer) -> None:
         self._measuring = False
-        request_id = answer.ticket
-        answers = [*self._cached_answers.items(), (request_id, answer)]
+        answers = [*self._cached_answers.items(), (answer.ticket, answer)]
         self._cached_answers = dict(answers[-MAX_CACHED_ANSWERS:])
         self._effects.append(SendControl(answer))
 
@@ -218,7 +217,6 @@ class AgentCore:
         self._heartbeats = HeartbeatScheduler(node, nonce, profile.site, limits.heartbeat_s, rng, self._effects)
         self.privacy_ledgers: tuple[PrivacyLedgerState, ...] = ()
         """How much of each data set's differential privacy budget is spent, as the driver last read it."""
-        self._withheld_statistics = limits.policy.withhold
         self._link_prober = LinkProber(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(
             limits,
@@ -263,12 +261,9 @@ class AgentCore:
         if self.exited:
             return None
         file_cache = self._active_file_cache
-        times = (
-            self._supervisor.next_timer(self.connected),
-            self._heartbeats.next_timer(),
-            file_cache.next_timer() if file_cache is not None else None,
-        )
-        return earliest((*times, self._assignments.retry_at))
+        files_at = file_cache.next_timer() if file_cache is not None else None
+        workers_at = self._supervisor.next_timer(self.connected)
+        return earliest((workers_at, self._heartbeats.next_timer(), files_at, self._assignments.retry_at))
 
     @property
     def jobs(self) -> dict[str, SupervisedJob]:
@@ -317,12 +312,9 @@ class AgentCore:
     @property
     def link_limits(self) -> LinkLimits:
         """The limits for the node's connections. Training workers and the download share the rate limit equally."""
-        max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
+        max_bytes_per_s = self._policy.max_bytes_per_s
         if max_bytes_per_s:
-            share_count = self._supervisor.training_worker_count
-            if self._download is not None:
-                share_count += 1
-            max_bytes_per_s /= max(1, share_count)
+            max_bytes_per_s /= max(1, self._supervisor.training_worker_count + (self._download is not None))
         return LinkLimits(self.metered, max_bytes_per_s)
 
     # -- in ----------------------------------------------------------------------------------
@@ -395,17 +387,15 @@ class AgentCore:
         """Record the statistics of the agent's own connection to the broker."""
         downloads = []
         download = self._download
-        if download is not None:
-            supervised = self._supervisor.first_job_needing(download.file)
-            if supervised is not None:
-                transfer = TransferState(
-                    supervised.job,
-                    peer=COORDINATOR,
-                    sending=False,
-                    done_bytes=download.stored_bytes,
-                    size_bytes=download.file.size_bytes,
-                )
-                downloads.append(transfer)
+        if download is not None and (supervised := self._supervisor.first_job_needing(download.file)):
+            transfer = TransferState(
+                supervised.job,
+                peer=COORDINATOR,
+                sending=False,
+                done_bytes=download.stored_bytes,
+                size_bytes=download.file.size_bytes,
+            )
+            downloads.append(transfer)
         self.link.traffic_counter.on_date(today)
         self.link.on_stats(now, AGENT_CONNECTION, stats, downloads)
         self._on_link_changed(now)
@@ -460,10 +450,8 @@ class AgentCore:
         """Handle a frame of a file download from the coordinator. Raises WireError if it is malformed."""
         if (file_cache := self._active_file_cache) is not None:
             self.enforcer.on_fetched(now, len(payload))
-            if file_cache.download is not None:
-                supervised = self._supervisor.first_job_needing(file_cache.download.file)
-                if supervised is not None:
-                    supervised.downloaded_bytes += len(payload)
+            if (download := file_cache.download) and (supervised := self._supervisor.first_job_needing(download.file)):
+                supervised.downloaded_bytes += len(payload)
             self._set_download_limits(file_cache)
             if file_cache.on_frame(now, payload):
                 self._on_files_changed(now)
@@ -531,8 +519,7 @@ class AgentCore:
         shown = [
             text for name, text in self._warnings.items() if not (is_explained and name.startswith(STORE_SUBJECTS))
         ]
-        self.profile = replace(self.profile, warnings=tuple(shown[:MAX_WARNINGS]))
-        self._heartbeats.on_profile_changed(now)
+        self._change_profile(now, warnings=tuple(shown[:MAX_WARNINGS]))
 
     @property
     def job_ends(self) -> tuple[JobEnd, ...]:
@@ -562,18 +549,21 @@ class AgentCore:
 
     def on_dataset_contents(self, contents: tuple[DatasetContents, ...], now: float) -> None:
         """Announce what the node's data sets contain, except for what its policy keeps private."""
-        if "class_counts" in self._withheld_statistics:
+        if "class_counts" in self._policy.withhold:
             contents = tuple(replace(dataset, counts={}) for dataset in contents)
         # `open=True` means that the contents are merely unknown, so `problem` does not keep jobs from using the data.
         private_placeholder = DatasetContents(
             "", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True
         )
-        budgets = self._supervisor.limits.policy.privacy_budgets
+        budgets = self._policy.privacy_budgets
         contents = tuple(
             replace(private_placeholder, name=dataset.name) if dataset.name in budgets else dataset
             for dataset in contents
         )
-        self.profile = replace(self.profile, contents=contents)
+        self._change_profile(now, contents=contents)
+
+    def _change_profile(self, now: float, **changes: object) -> None:
+        self.profile = replace(self.profile, **changes)
         self._heartbeats.on_profile_changed(now)
 
     def _update_profile(self, now: float, **measurements: float | None) -> None:
@@ -584,21 +574,17 @@ class AgentCore:
             if value and (not current or abs(value - current) > 0.1 * current):
                 changes[name] = value
         if changes:
-            self.profile = replace(self.profile, **changes)
-            self._heartbeats.on_profile_changed(now)
+            self._change_profile(now, **changes)
 
     def _on_link_changed(self, now: float) -> None:
         """Enforce the monthly traffic limit, announce a changed bandwidth, and probe the link if a transfer stalls."""
         if (refusal := self.link.traffic_counter.refusal) != self._supervisor.monthly_limit_refusal:
             self._supervisor.suspend(now, month=refusal, disk=self._supervisor.disk_refusal)
             self.on_warning("month", refusal, now)
-        announced_rate = self.profile.bandwidth_bytes_s
-        measured_rate = self.link.bandwidth_bytes_per_s
-        rate = self._cap_rate(measured_rate) if measured_rate else None
-        if rate:
+        if measured_rate := self.link.bandwidth_bytes_per_s:
+            rate, announced_rate = self._cap_rate(measured_rate), self.profile.bandwidth_bytes_s
             may_announce_again = now >= self._rate_announced_at + MIN_RATE_ANNOUNCE_INTERVAL_S
-            is_near_announced = bool(announced_rate and announced_rate / 2 < rate < announced_rate * 2)
-            if not announced_rate or (may_announce_again and not is_near_announced):
+            if not announced_rate or (may_announce_again and not announced_rate / 2 < rate < announced_rate * 2):
                 self._rate_announced_at = now
                 self._update_profile(now, bandwidth_bytes_s=rate)
         stall_s = min(self.link.longest_stall_s(now), now - self._connected_at)
@@ -608,7 +594,7 @@ class AgentCore:
 
     def _cap_rate(self, bytes_per_s: float) -> float:
         """Return the part of this rate that training may use."""
-        return min(bytes_per_s, self._supervisor.limits.policy.max_bytes_per_s or bytes_per_s)
+        return min(bytes_per_s, self._policy.max_bytes_per_s or bytes_per_s)
 
     def _update_payload_limit(self, now: float) -> None:
         """Announce the size of the largest message that the broker delivers, if the probes have found a new one."""
@@ -657,6 +643,10 @@ class AgentCore:
     # -- inside ------------------------------------------------------------------------------
 
     @property
+    def _policy(self) -> Policy:
+        return self.enforcer.policy
+
+    @property
     def _active_file_cache(self) -> FileCache | None:
         """The file cache, or None if there is none yet or a daily limit forbids downloads."""
         file_cache = self._supervisor.file_cache
@@ -675,7 +665,7 @@ class AgentCore:
         return self._supervisor.training_worker_count > 0 or self._download is not None
 
     def _set_download_limits(self, file_cache: FileCache) -> None:
-        max_bytes_per_s = self._supervisor.limits.policy.max_bytes_per_s
+        max_bytes_per_s = self._policy.max_bytes_per_s
         file_cache.rtt_s = self._link_prober.min_rtt_s or 0.0
         if max_bytes_per_s:
             max_bytes_per_s /= self._supervisor.training_worker_count + 1
@@ -687,7 +677,7 @@ class AgentCore:
         self._coordinator_link_kind = link
         if self.metered and not was_metered:
             self._link_prober.cancel()
-        if self.metered != was_metered or self._can_slow_heartbeats != self._heartbeats.slow_heartbeats:
+        if self.metered != was_metered or self._can_slow_heartbeats != self.slow_heartbeats:
             self._heartbeats.on_state_changed(now)
 
     @property
@@ -720,9 +710,8 @@ class AgentCore:
             # A coordinator process that was replaced may lead again in a new term.
             self._superseded_nonces = tuple(nonce for nonce in self._superseded_nonces if nonce != desired.nonce)
             self._effects.append(StoreTerm(desired.term))
-        from_former_coordinator = desired.nonce in self._superseded_nonces
         out_of_order = desired.nonce == self._coordinator_nonce and desired.number < self._desired_number
-        if from_former_coordinator or out_of_order:
+        if desired.nonce in self._superseded_nonces or out_of_order:
             return
         if desired.nonce != self._coordinator_nonce:
             if self._coordinator_nonce:
@@ -756,15 +745,10 @@ class AgentCore:
             desired_jobs, now, {*desired.paused_jobs, *desired.untouched_jobs}, desired.removed_jobs
         )
         tables_to_store = [desired_jobs[name] for name in received_tables] + retained_tables
-        changed |= self._store_assignments(desired, tables_to_store)
-        if changed or self.draining:
-            self._heartbeats.on_state_changed(now)
-
-    def _store_assignments(self, desired: Desired, tables: list[DesiredJob]) -> bool:
-        """Store the expanded `tables` of a `Desired`, and return whether that changes the next heartbeat."""
         retained_before = self._assignments.retained_jobs(self.jobs)
-        self._assignments.on_desired(desired, tables, self._devices, self.draining)
-        return self._assignments.retained_jobs(self.jobs) != retained_before
+        self._assignments.on_desired(desired, tables_to_store, self._devices, self.draining)
+        if changed or self.draining or self._assignments.retained_jobs(self.jobs) != retained_before:
+            self._heartbeats.on_state_changed(now)
 
     @property
     def _desired_jobs(self) -> dict[str, DesiredJob]:
@@ -785,19 +769,18 @@ class AgentCore:
         return replace(job, devices=self._devices) if is_serving_entry(job) else job
 
     def _ensure_file_cache(self, desired_jobs: dict[str, DesiredJob], now: float) -> None:
-        if self._supervisor.file_cache is None and any(job.all_files for job in desired_jobs.values()):
+        supervisor = self._supervisor
+        if supervisor.file_cache is None and any(job.all_files for job in desired_jobs.values()):
             from fog_agent.daemon.file_cache import FileCache
 
             store = self._open_store() if self._open_store is not None else None
-            self._supervisor.file_cache = FileCache(
+            supervisor.file_cache = FileCache(
                 store,
                 self._effects,
                 has_identity=bool(self.profile.certificate),
-                sealed_only=self._supervisor.limits.sealed_only,
+                sealed_only=supervisor.limits.sealed_only,
             )
-            self._supervisor.file_cache.set_suspension(
-                now, self._supervisor.disk_refusal or self._supervisor.monthly_limit_refusal
-            )
+            supervisor.file_cache.set_suspension(now, supervisor.disk_refusal or supervisor.monthly_limit_refusal)
 
     def _has_release_files(self, release: Release) -> bool:
         """Whether the node has downloaded all files of this version of a served model."""
@@ -808,26 +791,26 @@ class AgentCore:
         self._supervisor.on_files_changed(now)
         self._assignments.on_files_changed()
 
-    def _answer_log_query(self, query: LogQuery) -> Effect:
-        policy = self._supervisor.limits.policy
-        if policy.logs is False:
-            return SendControl(
-                LogChunk(self.node, query.request_id, refusal="policy.logs is false in its agent's configuration")
-            )
-        if policy.logs is None and policy.privacy_budgets:
-            return SendControl(LogChunk(self.node, query.request_id, refusal=PRIVATE_LOG_REFUSAL))
-        if not query.job and (refusal := self._agent_log_refusal(query)):
-            return SendControl(LogChunk(self.node, query.request_id, refusal=printable(refusal, MAX_REFUSAL_CHARS)))
-        is_running = query.job in self.jobs and self.jobs[query.job].running
-        return SendLog(query, is_running)
+    def _is_running(self, job: str) -> bool:
+        return job in self.jobs and self.jobs[job].running
 
-    def _agent_log_refusal(self, query: LogQuery) -> str | None:
-        limits = self._supervisor.limits
-        if query.reader is UNSET or (limits.sealed_only and not query.reader.certificate):
+    def _answer_log_query(self, query: LogQuery) -> Effect:
+        if refusal := self._log_refusal(query):
+            return SendControl(LogChunk(self.node, query.request_id, refusal=printable(refusal, MAX_REFUSAL_CHARS)))
+        return SendLog(query, self._is_running(query.job))
+
+    def _log_refusal(self, query: LogQuery) -> str | None:
+        if self._policy.logs is False:
+            return "policy.logs is false in its agent's configuration"
+        if self._policy.logs is None and self._policy.privacy_budgets:
+            return PRIVATE_LOG_REFUSAL
+        if query.job:  # the other rules are for the agent's own log
+            return None
+        if query.reader is UNSET or (self._supervisor.limits.sealed_only and not query.reader.certificate):
             return "it sends its log only sealed, which needs `identity:` in fogctl.yaml"
         if self.link.traffic_counter.refusal:
             return "it has used its monthly limit of bytes; raise `policy.month.bytes` in its agent.yaml"
-        if limits.policy.operator_refusal(query.reader.user):
+        if self._policy.operator_refusal(query.reader.user):
             return f"{query.reader.user} is not among `policy.operators` in its agent.yaml"
         return self.revoked_operators.refusal(query.reader.user)
 
@@ -838,9 +821,8 @@ class AgentCore:
 
     def _answer_example_query(self, query: ExampleQuery) -> Effect:
         order = query.order
-        policy = self._supervisor.limits.policy
-        refusal = self.revoked_operators.refusal(query.user) or policy.labeller_refusal(query.user)
-        if not refusal and not (order.job in self.jobs and self.jobs[order.job].running):
+        refusal = self.revoked_operators.refusal(query.user) or self._policy.labeller_refusal(query.user)
+        if not refusal and not self._is_running(order.job):
             refusal = f"it does not serve the model at present; `fogctl job status {order.job}` says why"
         if not refusal and order.action not in ("open", "label", "erase") and self.link.traffic_counter.refusal:
             refusal = "it has used its monthly limit of bytes; raise `policy.month.bytes` in its agent.yaml"
@@ -849,13 +831,12 @@ class AgentCore:
         return ForwardExampleQuery(query)
 
     def _stats_refusal(self, query: StatsQuery) -> str | None:
-        limits = self._supervisor.limits
         # The answer is sealed for the holder of the certificate in the request.
-        if limits.sealed_only and not query.request.certificate:
+        if self._supervisor.limits.sealed_only and not query.request.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
         return (
             self.revoked_operators.refusal(query.user)
-            or limits.policy.stats_refusal(query.user, query.request.data)
+            or self._policy.stats_refusal(query.user, query.request.data)
             or self.enforcer.daily_limit_refusal()
         )
 
@@ -898,8 +879,9 @@ class AgentCore:
         )
         self._requested_tables = set()
         profile = replace(self.profile, rtt_s=self._link_prober.min_rtt_s)
-        announce = Announce(self.node, self.nonce, profile, tables, ended_jobs=self._assignments.job_ends)
-        self._effects.append(SendControl(replace(announce, revoked_operators=self.revoked_operators.stored or UNSET)))
+        revoked = self.revoked_operators.stored or UNSET
+        announce = Announce(self.node, self.nonce, profile, tables, ended_jobs=self.job_ends, revoked_operators=revoked)
+        self._effects.append(SendControl(announce))
         self._heartbeats.slow_heartbeats = self._can_slow_heartbeats
         self._heartbeats.publish_presence(now)
         self._send_heartbeat(now)
@@ -910,7 +892,7 @@ class AgentCore:
         """Send a full heartbeat, or an empty one if the coordinator needs no report now."""
         if (
             self._heartbeats.can_send_empty_heartbeat(self._heartbeats_per_report)
-            and self._heartbeats.slow_heartbeats == self._can_slow_heartbeats
+            and self.slow_heartbeats == self._can_slow_heartbeats
         ):
             self._heartbeats.on_heartbeat_sent(now, repeat_soon=False)
             self._effects.append(SendControl(HeartbeatDelta()))
@@ -940,6 +922,6 @@ class AgentCore:
             privacy_ledgers=self.privacy_ledgers or UNSET,
             term=self._term or UNSET,
             link=self.link.report(self.metered, self.link.transfers(now)) or UNSET,
-            slow_interval=self._heartbeats.slow_heartbeats or UNSET,
+            slow_interval=self.slow_heartbeats or UNSET,
         )
         self._effects.append(SendControl(heartbeat))

@@ -6,11 +6,11 @@ retained MQTT message that says whether the node is online.
 
 from __future__ import annotations
 
+from math import inf
 from random import Random
 from typing import Final
 
 from fog_agent.daemon.effects import Effect, Log, PublishPresence
-from fog_common.wire.clocks import earliest
 from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
 from fog_common.wire.control.messages import Presence
 
@@ -47,14 +47,11 @@ class HeartbeatScheduler:
         self._heartbeat_s = heartbeat_s
         self._rng = rng
         self._effects = effects
-        self._announce_at: float | None = None
-        self._heartbeat_at: float | None = None
-        self._presence_refresh_at: float | None = None
+        self._announce_at = self._heartbeat_at = self._presence_refresh_at = inf
         self._presence_sent_at: float | None = None
 
     def next_timer(self) -> float | None:
-        times = (self._announce_at, self._heartbeat_at, self._presence_refresh_at) if self.connected else ()
-        return earliest(times)
+        return min(self._announce_at, self._heartbeat_at, self._presence_refresh_at) if self.connected else None
 
     def on_connected(self, now: float, urgent: bool = False) -> None:
         """Schedule an announcement, almost at once on the first connection and with jitter on later ones.
@@ -70,7 +67,8 @@ class HeartbeatScheduler:
 
     def on_disconnected(self) -> None:
         self.connected = False
-        self._announce_at = self._heartbeat_at = self._presence_refresh_at = self._presence_sent_at = None
+        self._announce_at = self._heartbeat_at = self._presence_refresh_at = inf
+        self._presence_sent_at = None
 
     def on_presence(self, presence: Presence, now: float, shutting_down: bool) -> float | None:
         """Handle this node's presence as the broker delivers it, and return the round-trip time if it is our echo."""
@@ -94,12 +92,12 @@ class HeartbeatScheduler:
 
     def schedule_announcement(self, deadline: float) -> None:
         self._heartbeats_since_change = 0
-        self._announce_at = deadline if self._announce_at is None else min(self._announce_at, deadline)
+        self._announce_at = min(self._announce_at, deadline)
 
     def schedule_heartbeat(self, deadline: float) -> None:
         self._heartbeats_since_change = 0
-        if self.connected and self._announce_at is None:  # an announcement brings a heartbeat with it
-            self._heartbeat_at = deadline if self._heartbeat_at is None else min(self._heartbeat_at, deadline)
+        if self.connected and self._announce_at == inf:  # an announcement brings a heartbeat with it
+            self._heartbeat_at = min(self._heartbeat_at, deadline)
 
     def on_state_changed(self, now: float) -> None:
         """Send a heartbeat soon, with all changes until then."""
@@ -112,16 +110,16 @@ class HeartbeatScheduler:
 
     def take_due_announcement(self, now: float) -> bool:
         """Return whether an announcement is due, and clear its timer if so."""
-        due = self.connected and self._announce_at is not None and now >= self._announce_at
+        due = self.connected and now >= self._announce_at
         if due:
-            self._announce_at = None
+            self._announce_at = inf
         return due
 
     def is_presence_due(self, now: float) -> bool:
-        return self.connected and self._presence_refresh_at is not None and now >= self._presence_refresh_at
+        return self.connected and now >= self._presence_refresh_at
 
     def is_heartbeat_due(self, now: float) -> bool:
-        return self.connected and self._heartbeat_at is not None and now >= self._heartbeat_at
+        return self.connected and now >= self._heartbeat_at
 
     def can_send_empty_heartbeat(self, heartbeats_per_report: int) -> bool:
         """Return whether the next heartbeat may be empty, and so only show that the node is alive.
@@ -129,9 +127,7 @@ class HeartbeatScheduler:
         Each change is reported twice, in case one is lost. After that, one in `heartbeats_per_report` is a full report.
         """
         sent_count = self._heartbeats_since_change
-        if sent_count <= 1:
-            return False
-        return (sent_count - 1) % heartbeats_per_report != 0
+        return sent_count > 1 and (sent_count - 1) % heartbeats_per_report != 0
 
     def publish_presence(self, now: float) -> None:
         self._effects.append(PublishPresence(Presence(self.node, self.nonce, online=True, site=self.site)))

@@ -81,11 +81,6 @@ class TransferTracker:
         return states
 
 
-def largest_remaining(transfers: Iterable[TransferState]) -> tuple[TransferState, ...]:
-    """Return the transfers with the most bytes left, as many as fit into a heartbeat."""
-    return tuple(sorted(transfers, key=_remaining_bytes, reverse=True)[:MAX_TRANSFERS])
-
-
 def _remaining_bytes(state: TransferState) -> int:
     return max(0, state.size_bytes - state.done_bytes)
 
@@ -99,8 +94,8 @@ class LinkMonitor:
         self.absence_reason = ""
         """Why the node was last offline, or an empty string if it has not been."""
         self._policy = policy
-        self._outage_recent_until: float | None = None
-        """Until when the last outage is reported as recent, or None if there is no recent one."""
+        self._outage_recent_until = 0.0
+        """Until when the last outage is reported as recent, or 0 if there is no recent one."""
         self._stats: dict[str, LinkStats] = {}
         self._transfer_trackers: dict[str, TransferTracker] = {}
         self._up_bytes_per_s: float | None = None
@@ -124,8 +119,8 @@ class LinkMonitor:
                 MAX_ABSENCE_LENGTH,
             )
             self._outage_recent_until = now + RECENT_OUTAGE_S
-        elif self._outage_recent_until is not None and now >= self._outage_recent_until:
-            self._outage_recent_until = None
+        elif now >= self._outage_recent_until:
+            self._outage_recent_until = 0.0
         self._transfer_trackers.setdefault(source, TransferTracker()).update(now, transfers)
 
     def on_worker_ended(self, job: str) -> None:
@@ -147,7 +142,9 @@ class LinkMonitor:
         return max((tracker.longest_stall_s(now) for tracker in self._transfer_trackers.values()), default=0.0)
 
     def transfers(self, now: float) -> tuple[TransferState, ...]:
-        return largest_remaining(state for tracker in self._transfer_trackers.values() for state in tracker.states(now))
+        """Return the transfers with the most bytes left, as many as fit into a heartbeat."""
+        states = (state for tracker in self._transfer_trackers.values() for state in tracker.states(now))
+        return tuple(sorted(states, key=_remaining_bytes, reverse=True)[:MAX_TRANSFERS])
 
     def report(self, metered: bool, transfers: tuple[TransferState, ...] = ()) -> LinkReport | None:
         """Return the report for a heartbeat, or None before the first statistics of the agent's connection.
@@ -168,7 +165,7 @@ class LinkMonitor:
             down_bytes_per_s=self._down_bytes_per_s,
             rtt_s=agent_stats.rtt_s,
             reconnections=agent_stats.reconnections,
-            recent_outage_s=None if self._outage_recent_until is None else agent_stats.outage_s,
+            recent_outage_s=agent_stats.outage_s if self._outage_recent_until else None,
             absence=self.absence_reason,
             transfers=transfers,
         )

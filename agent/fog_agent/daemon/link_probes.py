@@ -6,6 +6,7 @@ it appends `ProbeLink` effects, which ask the daemon to publish a probe over MQT
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final, NamedTuple
 
 from fog_agent.daemon.effects import Effect, ProbeLink
@@ -59,7 +60,7 @@ class LinkProber:
         self._effects = effects
         self._rtt_samples: tuple[float, ...] = ()
         self._has_probed = self._interrupted = False
-        self._last_stall_probe_at: float | None = None
+        self._last_stall_probe_at = -inf
         self._last_probe = _SentProbe(0, 0.0, 0)
         """The last probe that was sent. Its size is set to 0 once no echo is awaited."""
         self._connection_unprobed = False
@@ -93,7 +94,7 @@ class LinkProber:
         if self._last_probe.size_bytes > RTT_PROBE_BYTES and self._chunk_bytes:
             self._interrupted = True
             self._record_lost_probe()
-        self._last_probe = _SentProbe(self._last_probe.number, 0.0, 0)
+        self._await_no_echo()
         self._overtaken_probes.clear()
 
     def start_if_needed(self, now: float, rate_known: bool, save_traffic: bool) -> None:
@@ -109,7 +110,7 @@ class LinkProber:
 
     def on_transfer_stalled(self, now: float) -> None:
         """Probe an unmeasured connection on which a transfer has stalled, in case the broker drops its chunks."""
-        may_probe_again = self._last_stall_probe_at is None or now - self._last_stall_probe_at >= MIN_REPROBE_INTERVAL_S
+        may_probe_again = now - self._last_stall_probe_at >= MIN_REPROBE_INTERVAL_S
         if self._connection_unprobed and self._chunk_bytes and may_probe_again:
             self._last_stall_probe_at = now
             self._begin_measurement(now)
@@ -117,7 +118,7 @@ class LinkProber:
     def cancel(self) -> None:
         """Abandon a measurement that has not sent a large probe yet."""
         if self._last_probe.size_bytes == RTT_PROBE_BYTES:
-            self._last_probe = _SentProbe(self._last_probe.number, 0.0, 0)
+            self._await_no_echo()
             self._connection_unprobed = True
 
     def _begin_measurement(self, now: float) -> None:
@@ -147,8 +148,7 @@ class LinkProber:
         late_probe = self._overtaken_probes.pop(probe.number, None)
         if late_probe is not None and late_probe.size_bytes > self._largest_echoed_bytes:
             # The probe was late and not lost, so the broker does deliver messages up to its size.
-            sent_at = late_probe.sent_at
-            size_bytes = late_probe.size_bytes
+            _, sent_at, size_bytes = late_probe
             if self._smallest_dropped_bytes <= size_bytes:
                 self._smallest_dropped_bytes = 0
             if self._lost_once_bytes <= size_bytes:
@@ -183,11 +183,14 @@ class LinkProber:
         if size_bytes > self._largest_echoed_bytes and size_bytes >= min(MIN_CHUNK_BYTES, self._max_probe_bytes):
             self._send_probe(size_bytes, now)
             return
-        self._last_probe = _SentProbe(self._last_probe.number, now, 0)
+        self._await_no_echo()
         if self._smallest_dropped_bytes:
             self.max_payload_bytes = self._largest_echoed_bytes or MIN_CHUNK_BYTES
         else:
             self.max_payload_bytes = 0
+
+    def _await_no_echo(self) -> None:
+        self._last_probe = self._last_probe._replace(size_bytes=0)
 
     def _record_lost_probe(self) -> None:
         """Record that the last probe did not return. A size that is lost twice in a row counts as dropped."""

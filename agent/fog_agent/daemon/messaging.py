@@ -80,7 +80,9 @@ class AgentMessaging:
                 # The next heartbeat replaces a lost one, so QoS 0 is enough. On a link that is paid by the byte,
                 # heartbeats are rare (`slow_heartbeats`). They use QoS 1, whose acknowledgement saves a keepalive ping.
                 qos = 1 if self._core.slow_heartbeats else 0
-                return self._encode(self._control_topic, self._delta_encode(heartbeat), qos)
+                if isinstance(heartbeat, Heartbeat):
+                    heartbeat = self._delta_writer.compress(heartbeat, self._payload_limit)
+                return self._encode(self._control_topic, heartbeat, qos)
             case SendControl(message):
                 if isinstance(message, Announce):  # the node introduces itself, so the next heartbeat is a full one
                     self._delta_writer.reset()
@@ -128,14 +130,11 @@ class AgentMessaging:
         if isinstance(message, Probe):
             # The probe may have lowered the measured size limit (`profile.payload_bytes`). The codec's `on_connected`
             # only sets the size above which it fragments messages.
-            self._codec.on_connected(min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes))
+            self._codec.on_connected(self._payload_limit)
 
-    def _delta_encode(self, heartbeat: Heartbeat | HeartbeatDelta) -> Heartbeat | HeartbeatDelta:
-        if isinstance(heartbeat, HeartbeatDelta):
-            return heartbeat
-        return self._delta_writer.compress(
-            heartbeat, min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes)
-        )
+    @property
+    def _payload_limit(self) -> int:
+        return min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes)
 
     def _encode(self, topic: str, message: ControlMessage, qos: int, retain: bool = False) -> list[OutgoingMessage]:
         return [OutgoingMessage(topic, payload, qos, retain) for payload in self._codec.encode(message)]

@@ -361,11 +361,10 @@ class Daemon:
         """
         if now >= self._next_sample_at or (timer_due and now >= self._last_sample_at + MAX_SAMPLE_AGE_S):
             self._last_sample_at = now
-            metrics_enabled = self._config.metrics
             has_memory_limit = self._config.memory_mb > 0
-            rss_by_job = self._workers.resident_bytes() if metrics_enabled or has_memory_limit else {}
+            rss_by_job = self._workers.resident_bytes() if self._config.metrics or has_memory_limit else {}
             recorder_pids = () if self._recordings is None else self._recordings.pids
-            if metrics_enabled:
+            if self._config.metrics:
                 self._measure_node(now, rss_by_job, sum(map(resident_bytes, recorder_pids)))
             self._measure_link(now)
             self._core.on_memory(rss_by_job, now)
@@ -379,7 +378,7 @@ class Daemon:
             self._workers.throttle(self._throttler.decide_throttle(now, minute_of_day, gauges))
             self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
             interval_s = MEMORY_CHECK_INTERVAL_S if rss_by_job and has_memory_limit else self._config.heartbeat_s
-            if metrics_enabled:
+            if self._config.metrics:
                 # The energy meter must be read at least once in its period.
                 interval_s = min(interval_s, self._sampler.meter.period_s)
             self._next_sample_at = now + interval_s
@@ -499,13 +498,10 @@ class Daemon:
 
         Only a serving job has a `deployment`. A helper takes no requests: it computes some layers for other nodes.
         """
-        deployments = {
-            supervised.job: supervised.desired.deployment
-            for supervised in self._core.jobs.values()
-            if supervised.desired is not None
-        }
         serving_jobs = [
-            name for name, deployment in deployments.items() if deployment is not None and not deployment.is_helper
+            name
+            for name, each in self._core.jobs.items()
+            if each.desired is not None and each.desired.deployment and not each.desired.deployment.is_helper
         ]
         if job not in serving_jobs:
             return None

@@ -7,6 +7,7 @@ or serves one. Only a serving job has a `deployment`, which lists its releases (
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from msgspec import UNSET, Struct
@@ -84,6 +85,15 @@ class SupervisedJob(Struct):
     reported_bytes: int = 0
     """The part of `downloaded_bytes` that a heartbeat has already reported."""
 
+    @property
+    def is_at_work(self) -> bool:
+        """Whether its worker runs, and has not been asked to stop."""
+        return self.running and self.stop_deadline is None
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        return () if self.state is None else self.state.problems
+
 
 def with_downloaded_bytes(state: WorkerState, supervised: SupervisedJob) -> WorkerState:
     if not supervised.downloaded_bytes:
@@ -97,22 +107,19 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
     `fetching` lists the job's files that are still missing. Problems are limited in number and length, because user
     code can raise errors of any size, and the broker would drop an oversized heartbeat.
     """
-    if supervised.running or supervised.desired is None:
-        submitted_at = supervised.submitted_at
-    else:
-        submitted_at = supervised.desired.submitted_at
+    desired = supervised.desired
     state = replace(
         _base_state(supervised, now),
-        submitted_at=submitted_at,
+        submitted_at=supervised.submitted_at if supervised.running or desired is None else desired.submitted_at,
         # A partial placement table may leave out tasks of the job that this node need not know.
-        partial_table=supervised.desired is not None and supervised.desired.placement.partial,
+        partial_table=desired is not None and desired.placement.partial,
         fetching=fetching,
     )
     state = with_downloaded_bytes(state, supervised)
-    if supervised.is_serving_job and supervised.desired is not None and not state.view:
+    if supervised.is_serving_job and desired is not None and not state.view:
         # `view` is the version number of the job's placement on nodes. Report it, so that a coordinator that has
         # restarted from older records does not roll the node back.
-        state = replace(state, view=supervised.desired.placement.view)
+        state = replace(state, view=desired.placement.view)
     kept_problems = state.problems[:MAX_PROBLEMS]
     dropped_count = len(state.problems) - len(kept_problems)
     all_fit = all(len(problem) <= MAX_PROBLEM_CHARS and problem.isprintable() for problem in kept_problems)
@@ -125,43 +132,20 @@ def worker_state(supervised: SupervisedJob, now: float, fetching: tuple[FileStat
 
 
 def _base_state(supervised: SupervisedJob, now: float) -> WorkerState:
+    in_phase = partial(WorkerState, supervised.job, supervised.incarnation)
+    state, reason = supervised.state, supervised.reason
     if supervised.running:
-        if supervised.state is None:
-            return WorkerState(supervised.job, supervised.incarnation, "starting")
-        return replace(
-            supervised.state, age_s=max(0.0, now - supervised.state_received_at), start_s=supervised.startup_s
-        )
+        if state is None:
+            return in_phase("starting")
+        return replace(state, age_s=max(0.0, now - supervised.state_received_at), start_s=supervised.startup_s)
     if supervised.refused:
-        if supervised.state is not None and supervised.state.problems:
-            problems = supervised.state.problems
-        else:
-            problems = (supervised.reason,)
-        details = UNSET if supervised.state is None else supervised.state.error_details
-        return WorkerState(
-            supervised.job,
-            supervised.incarnation,
-            "refused",
-            problems=problems,
-            given_up=supervised.given_up,
-            error_details=details,
-        )
+        problems = supervised.problems or (reason,)
+        details = UNSET if state is None else state.error_details
+        return in_phase("refused", problems=problems, given_up=supervised.given_up, error_details=details)
     waited_s = max(0.0, now - supervised.idle_since)
     if supervised.retry_at > now:
-        return WorkerState(
-            supervised.job,
-            supervised.incarnation,
-            "exited",
-            problems=(supervised.reason,),
-            waited_s=waited_s,
-            retry_s=supervised.retry_at - now,
-        )
-    return WorkerState(
-        supervised.job,
-        supervised.incarnation,
-        "queued",
-        problems=(supervised.reason,) if supervised.reason else (),
-        waited_s=waited_s,
-    )
+        return in_phase("exited", problems=(reason,), waited_s=waited_s, retry_s=supervised.retry_at - now)
+    return in_phase("queued", problems=(reason,) if reason else (), waited_s=waited_s)
 
 
 def is_answering_requests(state: WorkerState | None) -> bool:

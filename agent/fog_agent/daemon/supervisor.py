@@ -85,8 +85,7 @@ class PolicyEnforcer:
         self._daily_usage["bytes"] += max(0, total_bytes - self._last_bytes_by_worker.pop(worker, 0))
         self._last_bytes_by_worker[worker] = total_bytes
         if len(self._last_bytes_by_worker) > MAX_TRACKED_WORKERS:
-            least_recent_worker = next(iter(self._last_bytes_by_worker))
-            del self._last_bytes_by_worker[least_recent_worker]
+            del self._last_bytes_by_worker[next(iter(self._last_bytes_by_worker))]  # the least recent
 
     def on_fetched(self, now: float, size_bytes: int) -> None:
         """Count downloaded bytes. Like a worker, a download begins a day."""
@@ -339,12 +338,11 @@ class Supervisor:
                 supervised.refused = supervised.given_up = False
             elif supervised.denied_by_policy and not supervised.running:  # its new placement may be allowed
                 supervised.retry_at = 0.0
-            if supervised.running and supervised.stop_deadline is None:
+            if supervised.is_at_work:
                 # A worker runs only one spec, peers reject an incarnation older than one that they know, and a job
                 # that the policy forbids must never reach the worker.
                 if needs_new_worker or self.enforcer.refusal(job):
-                    supervised.stop_deadline = now + self.limits.stop_s
-                    self._effects.append(StopWorker(name))
+                    self._stop_worker(supervised, now)
                 else:
                     self._effects.append(AssignWorker(name, job))
         self._reconcile(now)
@@ -368,7 +366,7 @@ class Supervisor:
             job = self.file_cache.with_file_presence(supervised.desired)
             if job != supervised.desired:
                 supervised.desired = job
-                if supervised.running and supervised.stop_deadline is None:
+                if supervised.is_at_work:
                     self._effects.append(AssignWorker(supervised.job, job))
         self._reconcile(now)
         self._notify_changed(now)
@@ -384,11 +382,10 @@ class Supervisor:
         previous_phase = supervised.state.phase if supervised.state is not None else ""
         if failed_versions(state) - failed_versions(supervised.state):
             self._recheck_files(supervised, now)
-        if supervised.state is None:
-            supervised.state = state
-        else:
+        if supervised.state is not None:
             # Keep the snapshots of `usage` (bytes and energy by round) that no heartbeat has carried yet.
-            supervised.state = replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
+            state = replace(state, usage=state.usage.merge_earlier(supervised.state.usage))
+        supervised.state = state
         supervised.state_received_at = now
         self.enforcer.on_worker_state(state)
         supervised.refused = state.phase == "refused"
@@ -516,19 +513,13 @@ class Supervisor:
                     Log(f"worker does not exit job={supervised.job}; killing it", warning=True),
                     KillWorker(supervised.job),
                 ]
-            elif (
-                connected
-                and supervised.connecting_since is not None
-                and now >= supervised.connecting_since + CONNECT_TIMEOUT_S
-            ):
-                if now > supervised.connecting_since + CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S:
+            elif connected and (since := supervised.connecting_since) is not None and now >= since + CONNECT_TIMEOUT_S:
+                if now > since + CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S:
                     # The daemon itself was paused, so newer reports from the worker may still be in its inbox.
                     supervised.connecting_since = now - CONNECT_TIMEOUT_S + LATE_TIMER_GRACE_S
                     continue
                 supervised.connecting_since = None
-                problem_suffix = ""
-                if supervised.state is not None and supervised.state.problems:
-                    problem_suffix = f" ({'; '.join(supervised.state.problems)})"
+                problem_suffix = f" ({'; '.join(supervised.problems)})" if supervised.problems else ""
                 self._kill_worker(
                     supervised,
                     f"did not reach the broker within {CONNECT_TIMEOUT_S:.0f} s, "
@@ -543,23 +534,19 @@ class Supervisor:
 
     def _reconcile(self, now: float) -> None:
         """Stop the workers that must not run, and start those that can, in order of arrival."""
-        withdrawn_jobs = [
-            name for name, supervised in self.jobs.items() if supervised.desired is None and not supervised.running
-        ]
-        for name in withdrawn_jobs:
-            del self.jobs[name]
-        self._cleanup.delete_removed([name for name, supervised in self.jobs.items() if supervised.running])
-        self.enforcer.on_time(now, any(supervised.running for supervised in self.jobs.values()))
+        for name, supervised in list(self.jobs.items()):
+            if supervised.desired is None and not supervised.running:
+                del self.jobs[name]
+        running_jobs = [name for name, supervised in self.jobs.items() if supervised.running]
+        self._cleanup.delete_removed(running_jobs)
+        self.enforcer.on_time(now, bool(running_jobs))
         daily_refusal = self.enforcer.daily_limit_refusal()
         for supervised in self.jobs.values():
-            if not supervised.running or supervised.stop_deadline is not None:
-                continue
             unwanted = supervised.desired is None or self.shutting_down
-            if unwanted or daily_refusal or self._suspension_of(supervised):
-                supervised.stop_deadline = now + self.limits.stop_s
-                self._effects.append(StopWorker(supervised.job))
+            if supervised.is_at_work and (unwanted or daily_refusal or self._suspension_of(supervised)):
+                self._stop_worker(supervised, now)
         if self.shutting_down:
-            if not self.exited and not any(supervised.running for supervised in self.jobs.values()):
+            if not self.exited and not running_jobs:
                 self.exited = True
                 self._effects.append(Exit())
             return
@@ -579,10 +566,7 @@ class Supervisor:
                 continue
             policy_refusal = self.enforcer.refusal(supervised.desired) or self._suspension_of(supervised)
             supervised.denied_by_policy = bool(policy_refusal)
-            blocker = policy_refusal
-            is_refusal = True
-            if not policy_refusal:
-                blocker, is_refusal = self._start_blocker(supervised, now)
+            blocker, is_refusal = (policy_refusal, True) if policy_refusal else self._start_blocker(supervised, now)
             if blocker:
                 if supervised.reason != blocker or supervised.refused != is_refusal:
                     supervised.reason = blocker
@@ -677,6 +661,10 @@ class Supervisor:
             AssignWorker(supervised.job, desired),
         ]
         self._notify_changed(now)
+
+    def _stop_worker(self, supervised: SupervisedJob, now: float) -> None:
+        supervised.stop_deadline = now + self.limits.stop_s
+        self._effects.append(StopWorker(supervised.job))
 
     def _kill_worker(self, supervised: SupervisedJob, reason: str, now: float) -> None:
         """Kill a worker now. Heartbeats report the reason, and the worker is restarted after a backoff."""

@@ -346,10 +346,10 @@ class WorkerProcesses:
     def _choose_launcher(self, torch_free: bool) -> Launcher:
         spawner = self._config.spawner if self._warm_spawner is None else self._warm_spawner.socket_path
         if spawner and not torch_free:
-            return lambda sock, log_fd: ForkedProcess(spawner, sock, log_fd)
+            return partial(ForkedProcess, spawner)
         command = self._config.worker_command or module_command("fog_agent.worker")
         variables = compact_heap_variables() if self._config.memory_mb and not torch_free else {}
-        return lambda sock, log_fd: _start_subprocess(command, sock, log_fd, **variables)
+        return partial(_start_subprocess, command, **variables)
 
 
 class _WorkerProcess:
@@ -388,8 +388,9 @@ class _WorkerProcess:
     def assign(self, desired: DesiredJob) -> None:
         method = desired.spec.get("method")
         names = method.get("sources") if isinstance(method, dict) else None
-        cameras = [name for name, source in self._setup.sources.items() if source.traits.is_video]
-        has_camera = isinstance(names, list | tuple) and any(name in names for name in cameras)
+        has_camera = isinstance(names, list | tuple) and any(
+            name in names and source.traits.is_video for name, source in self._setup.sources.items()
+        )
         self.has_children = "learner" in desired.spec or "strategy" in desired.spec or has_camera
         self.expected_bytes = desired.memory_bytes
         self._runs_user_code = _has_user_code(desired.spec)
@@ -556,8 +557,7 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
         return "out of memory (the kernel killed a process)" if oom_kills_now > oom_kills_before else ""
     if not exit_code:
         return ""
-    killed_by_signal = exit_code < 0
-    return " | ".join(last_lines if killed_by_signal else last_lines[-1:])
+    return " | ".join(last_lines if exit_code < 0 else last_lines[-1:])
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:

@@ -20,6 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -411,14 +412,14 @@ def _apply_label(
     classes: Sequence[str],
     class_by_spelling: Mapping[str, str],
 ) -> LabelOutcome:
+    outcome = partial(LabelOutcome.of, feedback)
     spelling = str(feedback.label)
     normalised = label_for_model(normalise_label(spelling).casefold(), class_by_spelling)
     label = class_by_spelling.get(spelling) or class_by_spelling.get(normalised)
     if classes and label is None:
-        return LabelOutcome.of(
-            feedback,
+        return outcome(
             "unknown_class",
-            f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}",
+            f"the model has no class {spelling[:80]!r}, only {format_names(classes)}",
         )
     request_id, row = request_and_row(str(feedback.id))
     if row is None:
@@ -431,8 +432,7 @@ def _apply_label(
     matched_row = database.execute(f"SELECT seq, label FROM rows WHERE {_MATCHES_ID}", query_params).fetchone()
     if matched_row is None:
         if database.execute(f"SELECT 1 FROM gone WHERE {_MATCHES_ID}", query_params).fetchone():
-            return LabelOutcome.of(
-                feedback,
+            return outcome(
                 "expired",
                 "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture",
             )
@@ -440,21 +440,16 @@ def _apply_label(
             row is None
             and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", query_params).fetchone()
         ):
-            return LabelOutcome.of(
-                feedback, "unknown_id", "this request had several examples; say which one with `row`, counted from 0"
-            )
-        return LabelOutcome.of(
-            feedback,
+            return outcome("unknown_id", "this request had several examples; say which one with `row`, counted from 0")
+        return outcome(
             "unknown_id",
             "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)",
         )
     seq, previous_label = matched_row
     if previous_label == label:
-        return LabelOutcome.of(feedback, "repeated")
+        return outcome("repeated")
     if previous_label is not None and not feedback.replace:
-        return LabelOutcome.of(
-            feedback, "conflict", f"this example has the label {previous_label!r} already; `replace` corrects it"
-        )
+        return outcome("conflict", f"this example has the label {previous_label!r} already; `replace` corrects it")
     database.execute("UPDATE rows SET label = ? WHERE seq = ?", (label, seq))
     database.execute("UPDATE facts SET labels_total = labels_total + 1")
-    return LabelOutcome.of(feedback, "accepted")
+    return outcome("accepted")

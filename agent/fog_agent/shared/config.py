@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -303,14 +304,8 @@ def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> di
     """
     folders: dict[str, str] = {}
     if root := environ.get("FOGLEARN_DATA"):
-        try:
-            folders = {
-                entry.name: entry.path
-                for entry in sorted(os.scandir(root), key=lambda entry: entry.name)
-                if entry.is_dir()
-            }
-        except OSError:
-            folders = {}
+        with suppress(OSError):
+            folders = dict(sorted((entry.name, entry.path) for entry in os.scandir(root) if entry.is_dir()))
         for path in folders.values():
             require_utf8_path(path, "FOGLEARN_DATA")
     return {**folders, **{name: str(Path(path).expanduser()) for name, path in config.datasets.items()}}

@@ -27,7 +27,7 @@ coordinator, because the names of operators and sites, and the placements, all c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Final
 
@@ -165,19 +165,14 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     def refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return the first reason why the job may not run on this node as it is placed now, or None if it may."""
         method_name = _section(desired.spec, "method").get("name")
-        if reason := self._name_refusal(desired.user, desired.job, method_name):
-            return reason
-        reason = (
-            self._module_refusal(node, desired)
+        return (
+            self._name_refusal(desired.user, desired.job, method_name)
+            or self._module_refusal(node, desired)
             or self._chain_refusal(node, desired)
             or self._split_source_refusal(node, desired)
             or self._privacy_refusal(node, desired)
+            or self._row_refusal(node, desired)
         )
-        if reason:
-            return reason
-        if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples"):
-            return self._row_refusal(node, desired)
-        return None
 
     def stats_refusal(self, user: str, data: str = "") -> str | None:
         """Return why the user may not query statistics of the data set `data`, or None if the query is allowed.
@@ -197,7 +192,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if self.privacy_budgets:
             return (
-                f"it has a privacy budget for {_format_names((*self.privacy_budgets,))}, so no example or event leaves "
+                f"it has a privacy budget for {_format_names(self.privacy_budgets)}, so no example or event leaves "
                 "it; label on its own page (`fogctl docs label`)"
             )
         if user not in self.capture.labellers:
@@ -293,7 +288,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if trains and "retrain" in spec and not runs_learner and main_dataset not in self.privacy_budgets:
             return (
                 "captured examples count against a privacy budget here; "
-                f"set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
+                f"set data.name to one of {_format_names(self.privacy_budgets)} ({CONFIG_HINT})"
             )
         # A Learner could read any data set, so every budget applies to it.
         budgeted_dataset = next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)
@@ -364,13 +359,16 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         A job that moves rows between pairs of nodes is not refused, because it skips the forbidden pairs. As in
         `_chain_refusal`, only this node's own terms are checked.
         """
+        if self.rows == RowPolicies() or not _section(desired.spec, "privacy").get("share_samples"):
+            return None
         from fog_learning.job.sections import Data
 
         data = msgspec.convert(_section(desired.spec, "data"), Data)
         if data.may_move_rows:  # between pairs of nodes with data
             return None
         local_policy = self.for_dataset(data.name)
-        site_by_node = dict(_node_sites(desired))
+        site_by_node = {name: site for name, (site, _) in desired.placement.places.items()}
+        site_by_node |= {peer.node: peer.site for peer in desired.placement.tasks}
 
         def sharing_node(name: str) -> SharingNode:
             terms = local_policy.to_sharing_terms(may_see_samples=True) if name == node else RowTerms()
@@ -488,14 +486,9 @@ def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
 
 
 def _describe_allow_lists(policy: RowPolicy) -> list[str]:
-    allow_lists = (
-        ("rows_to", policy.rows_to),
-        ("rows_from", policy.rows_from),
-        ("activations_to", getattr(policy, "activations_to", None)),
-    )
     descriptions = []
-    for name, allow_list in allow_lists:
-        if allow_list is not None:
+    for name in ("rows_to", "rows_from", "activations_to"):
+        if (allow_list := getattr(policy, name, None)) is not None:
             sites = [f"site {site}" for site in allow_list.sites]
             descriptions.append(f"{name} {_format_names((*sites, *allow_list.nodes))}")
     return descriptions
@@ -513,12 +506,6 @@ def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
     return tuple(dict.fromkeys([*slotless_tasks.values(), *replica_holders]))
 
 
-def _node_sites(desired: DesiredJob) -> Iterator[tuple[str, str]]:
-    """Yield each node of the placement with its site."""
-    yield from ((node, site) for node, (site, _) in desired.placement.places.items())
-    yield from ((peer.node, peer.site) for peer in desired.placement.tasks)
-
-
 def _sums_classes(spec: dict[str, Any]) -> bool:
     from fog_learning.job.model_traits import traits_of
 
@@ -531,5 +518,5 @@ def _section(spec: dict[str, Any], name: str) -> dict[str, Any]:
     return section if isinstance(section, dict) else {}
 
 
-def _format_names(names: tuple[str, ...]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     return ", ".join(names) or "none"

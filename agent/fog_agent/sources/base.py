@@ -78,6 +78,10 @@ class SensorHealth(SourceHealth, frozen=True, kw_only=True):
     machines: dict[str, MachineHealth]
 
 
+def machines_of(health: SourceHealth) -> Mapping[str, MachineHealth]:
+    return health.machines if isinstance(health, SensorHealth) else {}
+
+
 class Source(Protocol):
     """A source that reconnects by itself. Nothing that it receives makes a method raise, and `health` names it instead.
 

@@ -97,9 +97,10 @@ class FolderIndex:
         self._gone = {stamp: left_at for stamp, left_at in self._gone.items() if now - left_at < MOVE_S}
         changed = {path: at_ns for path, at_ns in changed.items() if not self.has_moved(path)}
         self._unread.update(changed)
+        has_photos = any(folder.photos for folder in self._folders.values())
         if self._log is not None and (is_new_mount or self._log.is_full):
-            self._log.replace(self._done_stamps, is_empty=not any(each.photos for each in self._folders.values()))
-        if any(folder.photos for folder in self._folders.values()):
+            self._log.replace(self._done_stamps, is_empty=not has_photos)
+        if has_photos:
             self._old_until_ns = polled_at_ns
         return sorted(changed, key=lambda path: (changed[path], path))
 

@@ -174,11 +174,11 @@ class PhotoFolder:
                 if self._index.has_moved(path):
                     self._index.mark_seen(path, upload.stamp or 0)
                 else:
-                    self._queue(_Arrival(path, upload.stamp or 0, upload.came_at or time.time(), time.monotonic()))
+                    self._queue(path, upload)
             except FileNotFoundError:
                 pass  # it was renamed or removed while it was written
             except (OSError, BadImage) as error:
-                self._queue(_Arrival(path, upload.stamp or 0, upload.came_at or time.time(), time.monotonic(), error))
+                self._queue(path, upload, error)
             del self._uploads[path]
 
     def _watch(self) -> None:
@@ -207,8 +207,9 @@ class PhotoFolder:
             upload.wait_s = _wait_for_rest_s(content)
         return now - upload.changed_at >= upload.wait_s
 
-    def _queue(self, arrival: _Arrival) -> None:
-        self._index.mark_seen(arrival.path, arrival.stamp)
+    def _queue(self, path: str, upload: _Upload, error: Exception | None = None) -> None:
+        arrival = _Arrival(path, upload.stamp or 0, upload.came_at or time.time(), time.monotonic(), error)
+        self._index.mark_seen(path, arrival.stamp)
         self._index.queued.add(arrival.stamp)
         with self._changed:
             self._received += 1

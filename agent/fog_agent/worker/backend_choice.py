@@ -32,7 +32,7 @@ from fog_common.wire.control.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.control.peers import model_groups_on
 from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, ShippedProject, job_learner_files, job_strategy_files
-from fog_common.wire.serving.deployment import UNKNOWN_CLASS, MeasuredMemory
+from fog_common.wire.serving.deployment import UNKNOWN_CLASS, MeasuredMemory, StoredFile
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import captured_rows_conflict
@@ -62,7 +62,7 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
     for group, module in pinned_modules(desired.spec).items():
         reason = setup.modules.refusal(module)
         if not reason:  # trust it even if no task here uses it yet, because one may come later
-            trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
+            trust_module(module, _path_of(setup, module.file))
         elif group in model_groups_on(desired.placement.tasks, setup.node):
             raise Refused(reason)
     gc.disable()  # imports create many objects and no garbage, so collecting would only waste time
@@ -76,12 +76,15 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     """Open the backend that suits the kind of job."""
     local_slots, slot_count = slots_of(desired, setup.node)
+
+    def opened(name: str, **options: Any) -> Backend:
+        return open_backend(name, job, local_slots, slot_count, **options)
+
     if setup.backend == "standin" and not method_of(job).gives_exports:
-        return open_backend("standin", job, local_slots, slot_count)
-    files = FolderFileStore.in_state_dir(Path(setup.state_dir))
+        return opened("standin")
     # The weight files from which the model starts. Submitting the job has fixed ("pinned") each by its digest.
     base_weight_paths = {
-        reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()
+        reference: str(_path_of(setup, file)) for reference, file in pinned_base_files(job.model).items()
     }
     # `paths` and `weights` locate data sets and weight files by name. `allow_models` is the installed code that a job
     # may name.
@@ -99,7 +102,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     # A retraining job starts from a served model, its parent, and trains on requests that the node has captured.
     parent_weight_paths = {}
     if job.retrain and job.retrain.source:
-        parent_weight_paths[job.retrain.model] = str(files.path(job.retrain.source.digest))
+        parent_weight_paths[job.retrain.model] = str(_path_of(setup, job.retrain.source))
     if job.retrain and not job.learns_machines:
         from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
         from fog_learning.training.captured import CAPTURED_DATASET_NAME
@@ -118,20 +121,12 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
     if method_of(job).serves:
         threads = serving_threads(setup, job, hardware_probes.cores(), hardware_probes.cpu_quota())
-        return open_backend(
-            "onnx",
-            job,
-            local_slots,
-            slot_count,
-            providers=setup.providers,
-            memory_bytes=setup.memory_bytes,
-            threads=threads,
-        )
+        return opened("onnx", providers=setup.providers, memory_bytes=setup.memory_bytes, threads=threads)
     if method_of(job).gives_exports:  # the job converts a model to ONNX
         options |= _learner_options(setup, job, desired)
         # The line above has replaced `weights`, so add the model's own files again.
-        options["weights"] = options["weights"] | base_weight_paths
-        return open_backend("exports", job, local_slots, slot_count, **options)
+        options["weights"] |= base_weight_paths
+        return opened("exports", **options)
     if job.learner is not UNSET:  # the job trains with a Learner, the user's own code
         roles = roles_on(desired, setup.node)
         options["on_unfit"] = _exit_as_unfit
@@ -144,7 +139,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         # The preflight includes a dry run of the Learner (`trial`), which also tries to export the model to ONNX.
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
-        return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
+        return opened("learner", roles=roles, trial=needs_dry_run, **options)
     if job.learns_machines:
         place = setup.machine_place(setup.ledger_names.get(job.data.name, ""))
         machine_options: dict[str, Any] = {"paths": setup.datasets, "place": place, "withhold": setup.withhold}
@@ -156,24 +151,16 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             machine_options["machines"] = read_machines if setup.alarms and "own_model" not in setup.withhold else list
             machine_options["parent"] = parent_weight_paths[job.retrain.model]
         if not is_pretrained(job.model):
-            return open_backend(name, job, local_slots, slot_count, **machine_options)
+            return opened(name, **machine_options)
         options |= _frozen_base_options(setup, job, desired)
         machine_options |= {key: options[key] for key in ("weights", "feature_cache", "base_host")}
-        return open_backend(f"photo_{name}", job, local_slots, slot_count, **machine_options)
+        return opened(f"photo_{name}", **machine_options)
     if job.trains_with_numpy:
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)
-        return open_backend("sums" if job.fits_from_sums else "detector", job, local_slots, slot_count, **options)
+        return opened("sums" if job.fits_from_sums else "detector", **options)
     if desired.torch_free and front_of(job.model) is not None:
-        return open_backend(
-            "onnx_front",
-            job,
-            local_slots,
-            slot_count,
-            paths=options["paths"],
-            weights=options["weights"],
-            on_unfit=_exit_as_unfit,
-        )
+        return opened("onnx_front", paths=options["paths"], weights=options["weights"], on_unfit=_exit_as_unfit)
     if desired.torch_free and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
@@ -185,7 +172,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         from fog_learning.models.pretrained.lean_import import import_lean_transformers
 
         import_lean_transformers()
-    return open_backend("torch", job, local_slots, slot_count, **options)
+    return opened("torch", **options)
 
 
 def serving_threads(setup: WorkerSetup, job: JobFile, cores: int, cpu_quota: float | None) -> int:
@@ -221,10 +208,9 @@ def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> d
 
     Only an archive that the node trusts becomes the project folder. A path that the job names is never used.
     """
-    files = FolderFileStore.in_state_dir(Path(setup.state_dir))
     learner_files = job_learner_files(desired.spec)
     base_weight_paths = {
-        local_name(reference): str(files.path(file.digest).absolute())
+        local_name(reference): str(_path_of(setup, file).absolute())
         for reference, file in learner_files.weight_files.items()
     }
     folder = None
@@ -264,12 +250,16 @@ def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: 
     return with_strategy(backend, job, slot_count, strategy_process, dry_run=desired.inputs is None)
 
 
+def _path_of(setup: WorkerSetup, file: StoredFile) -> Path:
+    return FolderFileStore.in_state_dir(Path(setup.state_dir)).path(file.digest)
+
+
 def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
     """Unpack a project into the subfolder `name` of the job's folder. Raise Refused if the node does not trust it."""
     if reason := setup.modules.project_refusal(project):
         raise Refused(reason)
     folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / name
-    unpack(project, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(project.file.digest), folder)
+    unpack(project, _path_of(setup, project.file), folder)
     return folder
 
 
@@ -302,8 +292,7 @@ def _peak_rss_bytes() -> int:
     """
     try:
         _, _, after_key = Path("/proc/self/status").read_bytes().partition(b"VmHWM:")
-        peak_kib = int(after_key.split()[0])
-        return peak_kib * 1024
+        return int(after_key.split()[0]) * 1024  # it is in KiB
     except (OSError, IndexError):
         return 0
 

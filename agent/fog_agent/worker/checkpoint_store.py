@@ -82,9 +82,9 @@ class LogFolder:
         try:
             folder = self._folder()
             superseded = [stored for stored in reversed(self._list_entry_numbers()) if stored >= number]
+            for entry_number in superseded:
+                folder.remove(_entry_name(entry_number))
             if superseded:
-                for entry_number in superseded:
-                    folder.remove(_entry_name(entry_number))
                 folder.sync()  # so that a power cut cannot bring back a removed entry after the new one
             folder.write(_entry_name(number), memoryview(content), _checksum(number, content))
             folder.sync()
@@ -266,20 +266,19 @@ class CheckpointStore:
         }
         for path in [*self._checkpoints_dir.glob("*/*.part"), *self._checkpoints_dir.glob("*/*.spare")]:
             path.unlink(missing_ok=True)
-        records: list[tuple[int, bool, Path, CheckpointRecord]] = []
+        records: list[tuple[Path, CheckpointRecord]] = []
         for path, record in records_by_path.items():
             if record is None:
                 log.warning("checkpoint unreadable, set aside path=%s", path)
                 path.replace(f"{path}.damaged")
             elif self._has_blobs(record):
-                is_local = path.suffix == ".save"
-                records.append((record.label, is_local, path, record))
+                records.append((path, record))
             else:
                 path.unlink(missing_ok=True)
         checkpoint_index = CheckpointIndex()
         # They are added by label, and a replica before a local checkpoint with the same label.
-        for _, is_local, path, record in sorted(records, key=lambda item: item[:2]):
-            checkpoint_index.add(record, replica=not is_local)
+        for path, record in sorted(records, key=lambda item: (item[1].label, item[0].suffix == ".save")):
+            checkpoint_index.add(record, replica=path.suffix == ".replica")
             self._digests_by_record[record.task, path.name] = record.digests()
         self._remove_unreferenced_blobs()
         return checkpoint_index
@@ -298,7 +297,7 @@ class CheckpointStore:
         except OSError:
             return False
 
-    def write(self, record: CheckpointRecord, replica: bool, read_blob: Callable[[str], memoryview | None]) -> None:
+    def write(self, record: CheckpointRecord, replica: bool, read_blob: BlobReader) -> None:
         """Make the record and its blobs durable, then remove the task's checkpoints that are no longer needed.
 
         If the write fails, the older checkpoints are unchanged.
@@ -401,7 +400,7 @@ def measure_checkpoint_seconds(folder: Path) -> float | None:
     return min(times, default=None)
 
 
-def _blob_bytes(record: CheckpointRecord, blob: Blob, read_blob: Callable[[str], memoryview | None]) -> memoryview:
+def _blob_bytes(record: CheckpointRecord, blob: Blob, read_blob: BlobReader) -> memoryview:
     data = read_blob(blob.digest)
     if data is None or len(data) != blob.size:
         problem = "is not in memory" if data is None else f"has {len(data)} B instead of {blob.size}"

@@ -221,11 +221,10 @@ class WorkerCore:
     def next_timer(self) -> float:
         """Return the time at which `on_timer` is due."""
         next_at = self._next_report_at()
-        host_due_at = self.host.next_timer() if self.host is not None else None
-        if host_due_at is not None and host_due_at < next_at:
-            next_at = host_due_at
-        retry_at = self._checkpoint_queue.retry_at
-        return next_at if retry_at is None else min(next_at, retry_at)
+        for due_at in (self.host.next_timer() if self.host else None, self._checkpoint_queue.retry_at):
+            if due_at is not None and due_at < next_at:
+                next_at = due_at
+        return next_at
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -284,11 +283,9 @@ class WorkerCore:
             return
         desired = self._verifier.unseal_inputs(desired)
         self.desired = desired
-        self.metrics.roles |= {peer.task: peer.role for peer in desired.placement.tasks if peer.node == self.setup.node}
-        self._is_placed = any(
-            peer.node == self.setup.node and peer.incarnation == self.setup.incarnation
-            for peer in desired.placement.tasks
-        )
+        local_tasks = [peer for peer in desired.placement.tasks if peer.node == self.setup.node]
+        self.metrics.roles |= {peer.task: peer.role for peer in local_tasks}
+        self._is_placed = any(peer.incarnation == self.setup.incarnation for peer in local_tasks)
         self._was_ever_placed |= self._is_placed
         if self.host is not None:
             self._apply_placement(now, self.host)
@@ -372,10 +369,8 @@ class WorkerCore:
         self.metrics.pending_ops -= 1
         if not self._has_progressed:
             round_number = self._opened_host.rounds().get(compute.task, 0)
-            first_round = self._first_op_rounds.setdefault(compute.task, round_number)
-            if round_number != first_round:
-                self._has_progressed = True
-                self._report_is_urgent = True
+            if round_number != self._first_op_rounds.setdefault(compute.task, round_number):
+                self._has_progressed = self._report_is_urgent = True
         if EPSILON_SPENT in metrics and compute.op == "train":
             self._epsilon_spent = metrics[EPSILON_SPENT]
             self._report_is_urgent = True
@@ -404,8 +399,7 @@ class WorkerCore:
         # A replica is a copy of another node's checkpoint, and a rollback rewrites an earlier one.
         is_new_work = not (persist.replica or persist.is_rewrite)
         if is_new_work and not self._has_progressed:
-            self._has_progressed = True
-            self._report_is_urgent = True
+            self._has_progressed = self._report_is_urgent = True
         self._opened_host.on_persisted(now, persist.record, persist.replica)
 
     def on_checkpoint_write_failed(self, now: float, reason: str) -> None:
@@ -423,12 +417,9 @@ class WorkerCore:
     def on_timer(self, now: float) -> None:
         """Do the work that is due by `now`. It is safe to call this at any time."""
         self._checkpoint_queue.on_timer(now)
-        host = self.host
-        if host is not None:
-            due_at = host.next_timer()
-            if due_at is not None and now >= due_at:
-                host.on_timer(now)
-                self._collect_host_effects()
+        if self.host is not None and (due_at := self.host.next_timer()) is not None and now >= due_at:
+            self.host.on_timer(now)
+            self._collect_host_effects()
         if now >= self._next_report_at():
             self._send_report(now)
 
@@ -476,17 +467,17 @@ class WorkerCore:
         except WireError as error:
             self.metrics.add(f"rejected_{error.reason}_total", 1)
             return
-        plane = hosting.plane_of(route, self._opened_host, self.setup.tier)
+        host, gateway = self._opened_host, self._gateway
+        plane = hosting.plane_of(route, host, self.setup.tier)
         self.received[plane] += len(payload)
         self.metrics.add(f"received_messages_{plane}", 1)
         try:
-            if self._gateway is not None and route.kind in (self._gateway.kind, self._gateway.flat_kind):
-                self._gateway.on_request(now, route.sender, payload, retained, route.kind == self._gateway.flat_kind)
-            elif self._gateway is not None and route.kind == self._gateway.feedback_kind:
-                self._gateway.on_feedback(route.sender, payload, retained)
+            if gateway is not None and route.kind in (gateway.kind, gateway.flat_kind):
+                gateway.on_request(now, route.sender, payload, retained, route.kind == gateway.flat_kind)
+            elif gateway is not None and route.kind == gateway.feedback_kind:
+                gateway.on_feedback(route.sender, payload, retained)
             else:
-                drop_reason = self._opened_host.on_frame(now, route, payload)
-                self._effects += hosting.dropped_frame_warnings(self._opened_host, route.sender, drop_reason)
+                self._effects += hosting.dropped_frame_warnings(host, route.sender, host.on_frame(now, route, payload))
         except Exception as error:  # no incoming frame may crash the worker
             self._record_internal_error(f"a frame of {route.sender}", error)
 
@@ -551,15 +542,15 @@ class WorkerCore:
             host.endpoint.set_limits(new_limits)
 
     def _apply_placement(self, now: float, host: Host) -> None:
-        assert self.desired is not None
-        if self._gateway is None and self.desired.deployment is not None and not self.desired.deployment.is_helper:
+        desired = self.desired
+        assert desired is not None
+        if self._gateway is None and desired.deployment is not None and not desired.deployment.is_helper:
             from fog_agent.worker.devices.gateway import DeviceGateway
 
-            self._gateway = DeviceGateway(self.setup, self.desired.deployment.model, host, self._emit, self._wall_clock)
+            self._gateway = DeviceGateway(self.setup, desired.deployment.model, host, self._emit, self._wall_clock)
             self._effects.append(Subscribe(self._gateway.filters))
         self._apply_payload_limits(host)
-        self._effects.append(AssignSlots(self.desired))
-        desired = self.desired
+        self._effects.append(AssignSlots(desired))
         if not self._was_ever_placed:
             desired = standalone_desired_job(desired, self.setup.node, self.setup.incarnation)
         host.on_placement(now, desired)
@@ -606,12 +597,12 @@ class WorkerCore:
             self._effects.append(LogException(f"error {self._internal_error_count} of this worker, in {where}", error))
 
     def _subscribe_broadcasts(self, host: Host, broadcasts: tuple[tuple[str, str], ...]) -> None:
-        fleet = self.setup.fleet
-        address = host.me
         filters = tuple(
             filter_
             for role, sender in broadcasts
-            for filter_ in topics.broadcast_filters(fleet, address.site, host.job, role, address.kind, sender)
+            for filter_ in topics.broadcast_filters(
+                self.setup.fleet, host.me.site, host.job, role, host.me.kind, sender
+            )
         )
         if removed := tuple(filter_ for filter_ in self._broadcast_filters if filter_ not in filters):
             self._effects.append(Unsubscribe(removed))
@@ -635,8 +626,6 @@ class WorkerCore:
     def _send_report(self, now: float) -> None:
         self._report_at = next_tick(now, WATCHING_REPORT_INTERVAL_S) if self._only_watches else now + REPORT_INTERVAL_S
         self._urgent_report_at = now + MIN_REPORT_INTERVAL_S
-        urgent = self._report_is_urgent
-        self._report_is_urgent = False
         host = self.host
         prepared = self._prepared
         backend = prepared.backend if prepared else None
@@ -675,7 +664,8 @@ class WorkerCore:
             dp_noise=prepared.dp_noise if prepared else UNSET,
             warnings=tuple(filter(None, self._warnings.values())) or UNSET,
         )
-        self._effects.append(StateReport(state, urgent))
+        self._effects.append(StateReport(state, self._report_is_urgent))
+        self._report_is_urgent = False
 
     def _examples_to_report(self, backend: Backend | None) -> ExampleSummary | None:
         """Return the summary of the node's training data, which is reported only until a task is placed here."""

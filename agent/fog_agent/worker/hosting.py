@@ -176,12 +176,11 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
         ConfigError: The method rejects the job, or cannot resume from a checkpoint on disk.
     """
     job = prepared.job
-    job_id = desired.job
     method, method_settings = resolve_method(job)
     program = program_of(job, setup.withhold)
     prepared.checkpoint_index.convert(partial(migrate_checkpoint, job, MethodCodec(program)))
     # The last part is the level of the MQTT topic that marks this job's bulk data.
-    address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{job_id}")
+    address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{desired.job}")
     blobs = BlobTable(prepared.disk)
     peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
     # All peers together should have at most 900 chunks in flight, because brokers drop messages once 1000 are queued.
@@ -192,14 +191,14 @@ def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, se
         program = replace(program, max_replica_bytes=setup.memory_bytes)
     return Host(
         address,
-        job=job_id,
+        job=desired.job,
         incarnation=setup.incarnation,
         program=program,
         build=lambda peer: method.build(job, method_settings, peer),
         refs=RefStore(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
         # The reliable transport to other nodes. `setup.fleet` names the set of a coordinator and its nodes.
         endpoint=Endpoint(
-            address, setup.fleet, job_id, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space
+            address, setup.fleet, desired.job, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space
         ),
         shelf=prepared.checkpoint_index,
         # Decides whether training samples (rows) may leave this node.

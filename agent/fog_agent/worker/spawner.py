@@ -52,14 +52,13 @@ class Spawner:
             os.umask(previous_umask)
         self._listener.listen(256)
         self._listener.setblocking(False)
-        self._signal_reader, signal_writer = socket.socketpair()
+        self._signal_reader, self._signal_writer = socket.socketpair()
         self._signal_reader.setblocking(False)
-        signal_writer.setblocking(False)
-        self._signal_writer = signal_writer
-        signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
+        self._signal_writer.setblocking(False)
+        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
         # The handlers do nothing. They only make Python write each signal's number to the socket that `run` watches.
-        signal.signal(signal.SIGCHLD, lambda signal_number, frame: None)
-        signal.signal(signal.SIGTERM, lambda signal_number, frame: None)
+        for signal_number in (signal.SIGCHLD, signal.SIGTERM):
+            signal.signal(signal_number, lambda *_: None)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._selector.register(self._signal_reader, selectors.EVENT_READ)

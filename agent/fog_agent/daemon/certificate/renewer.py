@@ -164,8 +164,7 @@ class CertificateRenewer:
 
     def _start(self, action: str, subject: str, content: bytes) -> None:
         if self._identity is not None and self._busy.acquire(blocking=False):
-            arguments = (self._identity, action, subject, content)
-            start_thread("renewal", self._store, *arguments)
+            start_thread("renewal", self._store, self._identity, action, subject, content)
 
     def _store(self, identity: IdentityConfig, action: str, subject: str, content: bytes) -> None:
         try:

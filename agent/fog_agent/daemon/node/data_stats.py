@@ -38,5 +38,4 @@ def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
             raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)
     except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:
-        request_id = query.request.ticket
-        return StatsAnswer(config.node, request_id, refusal=printable(str(error), 500))
+        return StatsAnswer(config.node, query.request.ticket, refusal=printable(str(error), 500))

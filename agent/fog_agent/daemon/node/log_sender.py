@@ -40,8 +40,7 @@ class LogSender:
         if query.reader is UNSET:
             self._on_chunk(self._read(query, running))
         elif self._busy.acquire(blocking=False):
-            arguments = (query, query.reader, running)
-            start_thread("sealed log", self._answer_sealed, *arguments)
+            start_thread("sealed log", self._answer_sealed, query, query.reader, running)
 
     def _answer_sealed(self, query: LogQuery, reader: LogReader, running: bool) -> None:
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import zlib
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -65,6 +66,7 @@ class LogFile:
         return LogChunk(node, query.request_id, refusal=PRIVATE_LOG_REFUSAL)
 
     def _read_chunk(self, node: str, query: LogQuery, running: bool) -> LogChunk:
+        chunk = partial(LogChunk, node, query.request_id, running=running)
         try:
             with contextlib.ExitStack() as stack:
                 files: dict[int, BinaryIO] = {}
@@ -76,15 +78,12 @@ class LogFile:
                             checksum = 1 + zlib.crc32(first_line)  # 0 is the position before the first file
                             files = {checksum: file, **files}
                 if not files:
-                    return LogChunk(node, query.request_id, running=running)
+                    return chunk()
                 if query.after is None:
-                    text, end = _read_tail(files, query.lines)
-                    return LogChunk(node, query.request_id, text, end, running=running)
+                    return chunk(*_read_tail(files, query.lines))
                 text, end, has_more = _read_after(files, query.after)
                 was_rotated_away = query.after.file not in (0, *files)
-                return LogChunk(
-                    node, query.request_id, text, end, gap=was_rotated_away, has_more=has_more, running=running
-                )
+                return chunk(text, end, gap=was_rotated_away, has_more=has_more)
         except OSError as error:
             return LogChunk(node, query.request_id, refusal=f"the file cannot be read: {error.strerror}")
 
@@ -100,7 +99,7 @@ def _read_tail(files: dict[int, BinaryIO], line_count: int) -> tuple[bytes, LogC
         file_size = file.seek(0, os.SEEK_END)
         start_offset = file.seek(max(0, file_size - 2 * MAX_LOG_CHUNK_BYTES))
         data = _complete_lines(file.read(2 * MAX_LOG_CHUNK_BYTES))
-        text = text + data
+        text += data
         end = LogCursor(checksum, start_offset + len(data))
     if len(text) > MAX_LOG_CHUNK_BYTES:
         text = text[-MAX_LOG_CHUNK_BYTES:].partition(b"\n")[2]  # drop the first line, which may be cut off

@@ -22,6 +22,7 @@ from fog_agent.daemon.recording.signed_orders import UNSIGNED, OrderCheck
 from fog_agent.daemon.recording.store import RECORDING_FORMAT, Recording, RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
+from fog_common.grouping import grouped
 from fog_common.system.child_process import add_child_cpu_time, child_pids, cpu_seconds
 from fog_common.system.child_start import module_command, start_child
 from fog_common.system.inbox import Inbox, StopRequested
@@ -175,7 +176,7 @@ class RecordingManager:
             raise Refused(f"the node has {MAX_RECORDINGS} recordings; delete some with `fogctl data rm`")
         for recording in earlier:
             if recording.has_failed:
-                self._stop_recorder((recording.name, recording.number))
+                self._stop_recorder(recording.key)
                 self._store.delete(recording)
         self._store.save(
             Recording(
@@ -240,15 +241,13 @@ class RecordingManager:
             if recording.is_in_dataset and name in self.readers:
                 raise Refused(f"job {self.readers[name]} reads {name}; wait for its end, or cancel it")
         for recording in chosen:
-            self._stop_recorder((name, recording.number))
+            self._stop_recorder(recording.key)
             self._store.delete(recording)
         if len(chosen) == len(recordings):
             self._store.delete_dataset(name)
 
     def _describe(self, name: str) -> tuple[RecordedDataset, ...]:
-        by_name: dict[str, list[Recording]] = {}
-        for recording in self._store.recordings(name):
-            by_name.setdefault(recording.name, []).append(recording)
+        by_name = grouped((recording.name, recording) for recording in self._store.recordings(name))
         budgeted_sources = self._budgeted_sources()
         return tuple(
             describe_dataset(
@@ -278,7 +277,7 @@ class RecordingManager:
         self._store.keep_budgets({source: budgets[source] for source in sources & budgets.keys()})
         for recording in recordings:
             if not recording.ended:
-                self._keep_running(recording, exit_codes.get((recording.name, recording.number)))
+                self._keep_running(recording, exit_codes.get(recording.key))
             elif not recording.published:
                 self._publish_if_possible(recording)
         if (found := find_recorded_datasets(self._config, self._state_dir)) != self._datasets:
@@ -294,7 +293,7 @@ class RecordingManager:
         add_child_cpu_time(sum(max(0.0, cpu_s - before.get(pid, 0.0)) for pid, cpu_s in self._cpu_s_by_pid.items()))
 
     def _keep_running(self, recording: Recording, exit_code: int | None) -> None:
-        key = (recording.name, recording.number)
+        key = recording.key
         if key in self._recorders:
             if exit_code is None:
                 return
@@ -312,8 +311,8 @@ class RecordingManager:
             self._recorders[key] = (self._launch(setup), recording)
 
     def _end(self, recording: Recording, reason: str) -> None:
-        self._stop_recorder((recording.name, recording.number))
-        saved = self._store.read(recording.name, recording.number) or recording
+        self._stop_recorder(recording.key)
+        saved = self._store.read(*recording.key) or recording
         if not saved.ended:
             if saved.ranges and not saved.count:
                 reason += f"; {NO_NUMBERS}"
@@ -323,7 +322,7 @@ class RecordingManager:
 
     def _publish_if_possible(self, recording: Recording) -> None:
         """Move an ended recording into its data set, unless that would change what a job reads."""
-        self._stop_recorder((recording.name, recording.number))
+        self._stop_recorder(recording.key)
         if recording.count and recording.name in self.readers and recording.name in self._datasets.paths:
             return
         self._store.publish(recording)

@@ -95,6 +95,10 @@ class Recording(Struct, frozen=True, kw_only=True):
     """See `SensorOutline` for these two."""
 
     @property
+    def key(self) -> tuple[str, int]:
+        return self.name, self.number
+
+    @property
     def is_mostly_outage(self) -> bool:
         return self.outage_s > self.elapsed_s / 2 and (self.ended or self.elapsed_s > MIN_JUDGED_S)
 
@@ -131,7 +135,7 @@ class RecordingStore:
         """
         files = [file for file in self.folder.glob(f"{name or '*'}/*.json") if is_id(file.parent.name)]
         recordings = filter(None, map(_read_recording, files))
-        return sorted(recordings, key=lambda recording: (recording.name, recording.number))
+        return sorted(recordings, key=lambda recording: recording.key)
 
     def read(self, name: str, number: int) -> Recording | None:
         return _read_recording(self._file(name, number))
@@ -142,7 +146,7 @@ class RecordingStore:
         return 1 + max((int(stem) for stem in stems if stem.isdecimal()), default=0)
 
     def save(self, recording: Recording) -> None:
-        file = self._file(recording.name, recording.number)
+        file = self._file(*recording.key)
         if not file.parent.exists():
             file.parent.mkdir(parents=True)
             sync_folder(self.folder)
@@ -182,7 +186,7 @@ class RecordingStore:
         for folder in (target, self.dataset_folder(recording.name)):
             with suppress(OSError):  # it holds other recordings
                 folder.rmdir()
-        self._file(recording.name, recording.number).unlink()
+        self._file(*recording.key).unlink()
         with suppress(OSError):
             (self.folder / recording.name).rmdir()
 

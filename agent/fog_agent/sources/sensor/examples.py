@@ -68,6 +68,7 @@ class ExampleMaker:
         self._has_timestamps = bool(topics.time)
         self._first_signature = signature
         self._windowing = signature.windows or None
+        self._is_resampled = bool(self._windowing and self._windowing.resampled)
         self._features = signature.sensor_features
         self._missing_numbers = frozenset(signature.missing_numbers)
         self._columns = {column.name: column for _, columns in sensor_inputs(signature) for column in columns}
@@ -212,7 +213,7 @@ class ExampleMaker:
             watch.hold(reading.topic, cells)
             return []
         absent: Cells = {}
-        if lacking and not (self._windowing and self._windowing.resampled):
+        if lacking and not self._is_resampled:
             absent = {column: "" if self._columns[column].kind == "word" else nan for column in lacking}
         max_old = 1 + MAX_HELD_VALUES // ((len(self._watches) + len(self._newcomers)) * len(self._columns))
         completed = watch.add(reading, cells, absent, max_old)
@@ -240,12 +241,12 @@ class ExampleMaker:
     @property
     def _answers_newcomers(self) -> bool:
         """A single reading may stand for a part, which needs its verdict. But it must not be held to fill a window."""
-        return not (self._windowing and self._windowing.resampled) and len(self._watches) < MAX_SERIES
+        return not self._is_resampled and len(self._watches) < MAX_SERIES
 
     @property
     def follows_the_clock(self) -> bool:
         """Whether the node's clock alone completes the windows, so that a reading need not be looked at before."""
-        return bool(self._windowing and self._windowing.resampled) and not self._has_timestamps
+        return self._is_resampled and not self._has_timestamps
 
     def skip_outage(self, now: float, outage_s: float) -> None:
         """Give no answers for the time without a broker, in which rows were lost and changes went unseen."""
@@ -449,7 +450,7 @@ class ExampleMaker:
     def _new_series(self, features: Sequence[str]) -> Series:
         if self._windowing is None:
             return TableSeries(len(self._columns) - bool(self._time_column), self._has_timestamps, self._is_complete)
-        if self._windowing.resampled:
+        if self._is_resampled:
             return ResampledSeries(self._windowing, features, self._faults)
         return EvenSeries(self._windowing, features, self._has_timestamps, self._faults)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf, nan
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,41 +39,40 @@ class Made(NamedTuple):
     spans_restart: bool = False
 
 
-class Series(Protocol):
-    problem: str
+class Series:
+    """Makes windows or rows of readings. A subclass overrides what applies to it."""
+
+    problem = ""
     """Why the readings give nothing, if that is known."""
-    unit_s: float
+    unit_s = 1.0
     """The unit of the model's period. It is less than a second if the training table had times in milliseconds."""
 
     def hold(self, cells: Cells) -> None:
         """Take values of unknown age, which may complete new readings but make nothing by themselves."""
-        ...
 
-    def add(self, time: float, arrived_at: float, cells: Cells) -> list[Made]: ...
+    def add(self, time: float, arrived_at: float, cells: Cells) -> list[Made]:
+        raise NotImplementedError
 
     def advance(self, time: float, now: float) -> list[Made]:
         """Return what is complete if no reading before `time` will come. `now` is by the monotonic clock."""
-        ...
+        return []
 
     def wait_s(self, time: float, now: float) -> float:
         """Return for how long `advance` will give nothing, if both of its arguments move on with the clock."""
-        ...
+        return inf
 
     def run(self) -> Run | None:
         """Return the rows that the next window would go on from."""
-        ...
+        return None
 
     def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
         """Let the first row follow these, unless its time is after `until`."""
-        ...
 
 
-class ResampledSeries:
+class ResampledSeries(Series):
     """The windows of a model whose training data was resampled, so that readings may come at any times."""
 
     def __init__(self, windowing: Windowing, features: Sequence[str], faults: Faults) -> None:
-        self.problem = ""
-        self.unit_s = 1.0
         self._windowing = windowing
         self._features = features
         self._faults = faults
@@ -131,14 +130,14 @@ class ResampledSeries:
         self._time = None
 
 
-class EvenSeries:
+class EvenSeries(Series):
     """The windows of a model that was trained on complete rows, each of which needs a new value of every feature.
 
     With timestamps, the readings with one time are a row. Without, a row is complete when each feature has come once.
+    Held values are ignored, since an old one belongs to no row.
     """
 
     def __init__(self, windowing: Windowing, features: Sequence[str], has_timestamps: bool, faults: Faults) -> None:
-        self.problem = ""
         self._windowing = windowing
         self._features = features
         self._faults = faults
@@ -152,9 +151,6 @@ class EvenSeries:
         self._gaps_in_a_row = 0
         self._rate_start = -inf
         self._rate_rows = 0
-
-    def hold(self, cells: Cells) -> None:
-        """Ignore the values, since an old one belongs to no row."""
 
     def add(self, time: float, arrived_at: float, cells: Cells) -> list[Made]:
         if self._has_timestamps and (time <= self._row_time or time < self._piece_time):
@@ -174,12 +170,6 @@ class EvenSeries:
         self._is_in_step = True
         windows = self._stream.add(time, row)
         return [] if self.problem else [Made(*window) for window in windows]
-
-    def advance(self, time: float, now: float) -> list[Made]:
-        return []
-
-    def wait_s(self, time: float, now: float) -> float:
-        return inf
 
     def run(self) -> Run | None:
         return None if self.problem else self._stream.run()
@@ -253,15 +243,13 @@ class EvenSeries:
         self._faults.add("wrong_rate", self.problem)
 
 
-class TableSeries:
+class TableSeries(Series):
     """The rows of a model without windows. A quantity keeps its last value until it has a new one.
 
     A row is made when all columns are new, when one comes a second time, or `SETTLE_S` after its first new value.
     """
 
     def __init__(self, columns: int, has_timestamps: bool, is_complete: Callable[[Cells], bool]) -> None:
-        self.problem = ""
-        self.unit_s = 1.0
         self._columns = columns
         self._has_timestamps = has_timestamps
         self._is_complete = is_complete
@@ -287,12 +275,6 @@ class TableSeries:
 
     def wait_s(self, time: float, now: float) -> float:
         return self._due_at - now
-
-    def run(self) -> Run | None:
-        return None
-
-    def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
-        """A row needs none before it."""
 
     def _finish(self) -> list[Made]:
         has_news = bool(self._new)

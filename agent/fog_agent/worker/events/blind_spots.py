@@ -10,7 +10,15 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.state_files import encode_state, read_state
-from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, ListeningSource, MachineHealth, SensorHealth, Source
+from fog_agent.sources.base import (
+    MAX_UNUSABLE_PHOTOS,
+    Example,
+    ListeningSource,
+    MachineHealth,
+    SensorHealth,
+    Source,
+    machines_of,
+)
 from fog_agent.sources.blank_pictures import MIN_BLIND_S
 from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.sources import MAX_MACHINES, MAX_PROBLEM_CHARS, SourceHealth
@@ -72,7 +80,7 @@ class KnownMachines:
 
     def forgotten(self, health: SourceHealth) -> set[str]:
         """Return the names that are left out. The source itself is one only while it has no other machines."""
-        machines = _machines_of(health)
+        machines = machines_of(health)
         names = {name for name, at in self.forgotten_at.items() if self._returned.get(name) != at}
         names -= {name for name, each in machines.items() if each.state == "live"}
         return names - {""} if health.state == "live" or machines.keys() - names else names
@@ -89,24 +97,23 @@ class KnownMachines:
             self.names = [name for name in self.names if name not in new]
             _save(self._file, self.names)
         health = source.health()
-        present = {*_machines_of(health), *[""] * (health.state == "live")}
+        present = {*machines_of(health), *[""] * (health.state == "live")}
         returned = {name: at for name, at in forgotten_at.items() if name in present or self._returned.get(name) == at}
         if returned != self._returned:
             self._returned = returned
             _save(self._returns_file, returned)
 
     def remember(self, health: SourceHealth) -> None:
-        if not isinstance(health, SensorHealth) or not health.machines.keys() - self.names:
-            return
-        self.names = list(health.machines)
-        _save(self._file, self.names)
+        if (machines := machines_of(health)).keys() - self.names:
+            self.names = list(machines)
+            _save(self._file, self.names)
 
     def added_to(
         self, health: SourceHealth, expected: Collection[str] = (), without: Collection[str] = ()
     ) -> SourceHealth:
         """`expected` are missed although the source may never have had them. Other nodes watch those in `without`."""
         forgotten = self.forgotten(health)
-        machines = {name: each for name, each in _machines_of(health).items() if name not in forgotten}
+        machines = {name: each for name, each in machines_of(health).items() if name not in forgotten}
         for name in (*expected, *self.names):
             if len(machines) < MAX_MACHINES and name not in forgotten:
                 machines.setdefault(name, _NOT_BACK)
@@ -122,10 +129,6 @@ class KnownMachines:
             problem = "; ".join(filter(None, (problem, f"{missed}: {machines[absent[0]].problem}")))
         changes: dict[str, Any] = {"machines": machines, "problem": printable(problem, MAX_PROBLEM_CHARS)}
         return SensorHealth(**asdict(health) | changes)
-
-
-def _machines_of(health: SourceHealth) -> Mapping[str, MachineHealth]:
-    return health.machines if isinstance(health, SensorHealth) else {}
 
 
 def _save(file: Path | None, content: object) -> None:

@@ -202,7 +202,7 @@ class ChangeFilter:
             return self._blind_event(answer)
         self._blind_event_at = None
         name = str(answer.fields.get("series", ""))
-        series = self._series.pop(name) if name in self._series else _Series()
+        series = self._series.pop(name, None) or _Series()
         classes = tuple(object_counts(answer.fields) or ())
         if classes != series.classes:  # a version with other classes begins anew
             self.changes += series.current is not None
@@ -277,14 +277,9 @@ class ChangeFilter:
     @property
     def shortest_change_s(self) -> float:
         """The least time from the next answer to an event."""
-        return (
-            min(
-                (0.0 if each.is_changing else each.hold_s for each in self._series.values()),
-                default=0.0,
-            )
-            if self._hold_s
-            else 0.0
-        )
+        if not self._hold_s:
+            return 0.0
+        return min((0.0 if each.is_changing else each.hold_s for each in self._series.values()), default=0.0)
 
     def is_unsettled(self, now: float) -> bool:
         return bool(self.unsettled(now))

@@ -25,7 +25,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.captured_rows import row_id
-from fog_agent.sources.base import Example, ListeningSource, SensorHealth, Source, WakeableSource
+from fog_agent.sources.base import Example, ListeningSource, SensorHealth, Source, WakeableSource, machines_of
 from fog_agent.worker.events.alarm_run import AlarmRun
 from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.messages import object_counts
@@ -173,10 +173,11 @@ class Feed:
         self.role_states: dict[str, RoleState] = {}
         self._answered: set[str] = set()
         self._source_file = source_file
-        self._alarm_run = AlarmRun(SOURCE_KINDS[kind].is_video)
+        self._traits = SOURCE_KINDS[kind]
+        self._alarm_run = AlarmRun(self._traits.is_video)
         self._reports_alarms = reports_alarms
         self._machines = machines or KnownMachines()
-        self._blind_run = BlindRun(SOURCE_KINDS[kind].is_video)
+        self._blind_run = BlindRun(self._traits.is_video)
         self.sensitivity = Sensitivity()
         self.on_answers: Callable[[Sequence[Example], Sequence[Answer], Signature], None] | None = None
         """The feed's thread calls it with the examples of each answered request."""
@@ -323,7 +324,7 @@ class Feed:
     @property
     def _rests(self) -> bool:
         """Whether the source is closed, because another node watches its machine."""
-        return bool(self.roles.standing_by) and SOURCE_KINDS[self._kind].gives == "photos"
+        return bool(self.roles.standing_by) and self._traits.gives == "photos"
 
     def _apply_roles(self, roles: SourceRoles) -> None:
         if self._publisher is not None:
@@ -333,7 +334,7 @@ class Feed:
         self.roles, self._next_status_at, self._states = roles, 0.0, None
         if self._rests:
             source, self._source, self._failure = self._source, None, None
-            self._blind_run = BlindRun(SOURCE_KINDS[self._kind].is_video)
+            self._blind_run = BlindRun(self._traits.is_video)
             if source is not None:
                 source.close()
             if self._source_file is not None:  # the photos from now on are not this node's to catch up on
@@ -374,10 +375,10 @@ class Feed:
         """Ask the model about the examples, and publish its answers in order."""
         started_at = time.monotonic()
         # A sensor may give thousands of small examples a second, and a request for each would cost more than the model.
-        shares_requests = SOURCE_KINDS[self._kind].gives == "readings" and signature.batches
+        shares_requests = self._traits.gives == "readings" and signature.batches
         answers = self._ask([examples]) if shares_requests else self._ask_one_by_one(examples)
         now = time.monotonic()
-        if SOURCE_KINDS[self._kind].gives == "photos":
+        if self._traits.gives == "photos":
             for answer in answers:
                 self._alarm_run.follow(answer)
         for answer in answers if self.roles.by_name is not None else ():
@@ -454,7 +455,7 @@ class Feed:
     def _awaits_swap(self, replies: Sequence[InferReply]) -> bool:
         """Whether inputs that do not come again have run out of time while a version loads."""
         is_late = any(isinstance(reply, InferRefusal) and reply.reason == "deadline" for reply in replies)
-        return is_late and not SOURCE_KINDS[self._kind].is_video and not self._worker.served_versions.loading_finished
+        return is_late and not self._traits.is_video and not self._worker.served_versions.loading_finished
 
     def _answer_refused_part(self, part: Example, request_id: str, refusal: InferRefusal, retries: int) -> list[Answer]:
         """Ask again. In the end, the part's event has a warning in place of a verdict."""
@@ -557,9 +558,8 @@ class Feed:
         self._log_change("standing by" if self.roles.mutes_all(health) else health.state, health.problem)
         self._machines.remember(health)
         self._idle_until = next_tick(now, REPEAT_STATUS_S)
-        machines = health.machines if isinstance(health, SensorHealth) else {}
         tried = self._update_role_states()
-        by_machine = [(name, each.state) for name, each in machines.items()]
+        by_machine = [(name, each.state) for name, each in machines_of(health).items()]
         states = (health.state, bool(health.problem), by_machine, self.role_states)
         if states != self._states and self.on_change is not None:
             self.on_change()
@@ -582,8 +582,7 @@ class Feed:
             self.role_states = {}
             return []
         health = self._health(with_muted=True)
-        machines = health.machines if isinstance(health, SensorHealth) else {}
-        live = {name for name, each in machines.items() if each.state == "live"}
+        live = {name for name, each in machines_of(health).items() if each.state == "live"}
         self._answered &= (live or {""}) if health.state == "live" else set()
         answered = self._answered if self._publisher is None else self._answered & self._publisher.answered()
         if self._kind == "folder":  # it may get no photo for days

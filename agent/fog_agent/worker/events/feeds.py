@@ -33,7 +33,6 @@ class Feeds:
     def __init__(
         self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan, submitted_at: float = 0.0
     ) -> None:
-        is_only_source = len(setup.sources.keys() & plan.sources) == 1
         files = {name: _source_file(setup, name) for name in setup.sources.keys() & plan.sources}
         self._configs = setup.sources
         self.by_source = {
@@ -47,7 +46,7 @@ class Feeds:
                     name,
                     config,
                     setup.brokers,
-                    place=setup.machine_place(name, is_only_source),
+                    place=setup.machine_place(name, is_only_source=len(files) == 1),
                     file=files[name],
                     pin_folder=setup.state_dir,
                 ),
@@ -128,6 +127,7 @@ def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan,
     broker = setup.brokers.get(plan.events)
     if broker is None or not broker.publish_under:
         raise ConfigError(f"no events may be published; set brokers.{plan.events}.publish_under in agent.yaml")
+    config = setup.sources[source]
     return EventPublisher(
         plan.events,
         broker,
@@ -139,8 +139,8 @@ def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan,
         hold_s=plan.hold_s,
         count_classes=plan.count_classes,
         alarm_classes=plan.alarm_classes,
-        machine=setup.sources[source].machine,
-        names_machines=setup.sources[source].names_machines,
-        counts_parts=setup.sources[source].parts,
+        machine=config.machine,
+        names_machines=config.names_machines,
+        counts_parts=config.parts,
         job=(setup.job, submitted_at),
     )

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from fog_agent.shared.retained_topics import MAX_RETAINED_MESSAGES, RetainedTopics, record_file
 from fog_agent.shared.source_config import SiteBroker
-from fog_agent.sources.base import MachineHealth, SensorHealth
+from fog_agent.sources.base import MachineHealth, SensorHealth, machines_of
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
@@ -120,14 +120,12 @@ class EventPublisher:
         )
         self._events_topic = self._topics.events_of_machines if names_machines else self._topics.events
         self._machines = MachineStatuses(self._topics, names_machines)
-        connection = broker.connection()
-        self._address = connection.address_text
-        self._connection = connection
+        self._connection = broker.connection()
         self._bus = self._new_bus()
         self._is_bus_started = False
         self._roles = SourceRoles()
         self._quiet_until = 0.0
-        self._other_statuses = OtherStatuses(connection, node, self._on_other_status)
+        self._other_statuses = OtherStatuses(self._connection, node, self._on_other_status)
         self._overwritten: dict[str, float] = {}
         """By device, when to announce it again, because another node has announced it with its own last will."""
         self._holds = hold_s is not None and not counts_parts
@@ -268,10 +266,10 @@ class EventPublisher:
                 self._filter.forget()
             if self._roles.mutes_all(health) and not self._topics.machine:
                 self._condition = STANDBY._replace(version=self._condition.version)
+            machines = machines_of(health)
             if isinstance(health, SensorHealth):
-                live = {name for name, each in health.machines.items() if each.state == "live"}.union(tried)
+                live = {name for name, each in machines.items() if each.state == "live"}.union(tried)
                 self._filter.forget(keep=live or {""})  # until a second id has come, the answers have no series
-            machines = health.machines if isinstance(health, SensorHealth) else {}
             for topics in self._machines.update(self._shown_machines(machines)):
                 self._stop_announcing(topics)
                 self._to_clear[topics.status] = False
@@ -626,7 +624,7 @@ class EventPublisher:
 
     def _in_site_terms(self, reason: str) -> str:
         """Reword an error of the bus, which names an address and the keys of the fleet's broker."""
-        reason = reason.replace(self._address, f"the broker {self._broker_name}")
+        reason = reason.replace(self._connection.address_text, f"the broker {self._broker_name}")
         reason = re.sub(r"\bbroker\.password\b", "broker.password_file", reason)
         return re.sub(r"\bbroker\.(?=[a-z])", f"brokers.{self._broker_name}.", reason)
 

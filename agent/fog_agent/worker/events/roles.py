@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from itertools import islice
 
-from fog_agent.sources.base import MachineHealth, SensorHealth
+from fog_agent.sources.base import MachineHealth, machines_of
 from fog_common.wire.serving.sources import MAX_MACHINE_CHARS, SourceHealth
 from fog_common.wire.serving.takeover import MAX_PLACED_MACHINES, MachineRole, RoleState
 
@@ -31,14 +31,14 @@ class SourceRoles:
     def mutes_all(self, health: SourceHealth) -> bool:
         if self._machine or not self.muted:
             return bool(self.muted)
-        return not self.watched and self.muted.issuperset(health.machines if isinstance(health, SensorHealth) else ())
+        return not self.watched and self.muted.issuperset(machines_of(health))
 
     def states(
         self, health: SourceHealth, answered: Collection[str], heard: Collection[str] | None
     ) -> dict[str, RoleState]:
         """Take the health of all machines. `heard` is None for a source that is closed while it stands by."""
         whole = MachineHealth(health.state)
-        machines = {"": whole} if self._machine else health.machines if isinstance(health, SensorHealth) else {}
+        machines = {"": whole} if self._machine else machines_of(health)
         states: dict[str, RoleState] = {}
         for name in {*machines, *self.watched, *self.muted}:
             own = machines.get(name, MachineHealth("connecting"))

@@ -200,10 +200,9 @@ class Monitor:
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
         withheld = "rating" in self._setup.withhold
+        capture = self._capture_state
         if withheld or self._counted_version != serving.active_version:
-            capture = replace(self._capture_state, judged=0, accuracy=None)
-        else:
-            capture = self._capture_state
+            capture = replace(capture, judged=0, accuracy=None)
         if self._setup.capture.labellers:
             capture = replace(capture, has_labellers=True)
         label_counts = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
@@ -217,19 +216,15 @@ class Monitor:
         self._run_logging_errors(lambda: self._test_faults(deployment))
         if self.store is None:
             return
-        problem: str | None = None
-        if served_versions.default_version:
-            problem = labelling_problem(served_versions.signatures[served_versions.default_version])
-        problem = problem or self._capture_problem
+        version = served_versions.default_version
+        problem = (labelling_problem(served_versions.signatures[version]) if version else None) or self._capture_problem
         try:
-            self._capture_state = replace(
-                self.store.state(served_versions.default_version), problem=printable(problem or "", 400)
-            )
+            self._capture_state = replace(self.store.state(version), problem=printable(problem or "", 400))
             if deployment is not None and deployment.compare_on_labels and "rating" not in self._setup.withhold:
                 self._compare_versions(self.store, deployment)
         except FogError as error:
             self._capture_state = replace(self._capture_state, problem=printable(str(error), 400))
-        self._counted_version = served_versions.default_version
+        self._counted_version = version
 
     def _run(self) -> None:
         next_tick_at = 0.0
@@ -265,32 +260,30 @@ class Monitor:
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
+        version = served_versions.default_version
         is_slow = sample is not None and len(sample.heap) < min(
             sample_size, SLOW_REQUESTS_PER_S * (now - self._sampled_at)
         )
-        is_steady = (
-            deployment is not None and not deployment.compare_on_labels and bool(served_versions.default_version)
-        )
+        is_steady = deployment is not None and not deployment.compare_on_labels and bool(version)
         self._may_tick_slowly = self._has_only_sensors and self.store is None and is_slow and is_steady
         self._sampled_at = now
         if self._drift is not None and deployment is not None and deployment.drift_acceptance:
-            self._drift.accept(served_versions.default_version, deployment.drift_acceptance)
+            self._drift.accept(version, deployment.drift_acceptance)
         if sample is None:
             return served_versions, deployment
         if (tally := self._class_tally) is not None:
-            version = served_versions.default_version
             self._run_logging_errors(lambda: tally.add(now, sample, version, served_versions.signatures.get(version)))
-        requests = sample.requests(served_versions.default_version)
+        requests = sample.requests(version)
         if not requests:
             return served_versions, deployment
         self._idle_from = now + IDLE_AFTER_S
-        signature = served_versions.signatures[served_versions.default_version]
+        signature = served_versions.signatures[version]
         if signature.detector or has_independent_rows(signature):
             rows = AnsweredRows(requests, signature)
             if self.store is not None and not labelling_problem(signature):
                 self._capture_rows(self.store, now, rows, sample.ids)
             if self._drift is not None:
-                self._drift.add(now, served_versions.default_version, rows, ticks)
+                self._drift.add(now, version, rows, ticks)
         return served_versions, deployment
 
     def _capture_rows(
