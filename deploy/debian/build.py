@@ -77,7 +77,7 @@ PACKAGES: Final = {
     "foglearn-coordinator": Package(
         tuple(
             name
-            for extra in ("coordinator", "cluster", "notify")
+            for extra in ("coordinator", "cluster", "notify", "ui")
             for name in PROJECT["optional-dependencies"][extra]
             if not name.startswith("foglearn[")
         ),
