@@ -170,7 +170,7 @@ def simulate(
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
         # `core`, the coordinator's logic, is None until the simulated coordinator has started.
-        if progress and not local and closed_rounds > reporter.last_round and world.coordinator.core is not None:
+        if progress and not local and closed_rounds > reporter.last_round:
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
     with breakpoints_allowed():
@@ -342,7 +342,6 @@ def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult]
 
     The key of a result is a round's number, "best", or an empty string for the last round.
     """
-    assert world.coordinator.core is not None
     files = world.coordinator.files.contents
     # In the coordinator's entry for a job, `job` is its record and `file` its job file.
     entry = world.coordinator.core.job_table[job]

@@ -72,6 +72,10 @@ class SimCoordinator:
     from them, as a real restart does.
     """
 
+    connection: Connection
+    core: Core
+    _exchange: Exchange
+
     def __init__(
         self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()
     ) -> None:
@@ -89,9 +93,6 @@ class SimCoordinator:
         self.files = MemoryFileStore()
         self.replies: dict[str, Reply] = {}
         self.alive = False
-        self.connection: Connection | None = None
-        self.core: Core | None = None
-        self._exchange: Exchange | None = None
         self._boots = 0
         self._request_count = 0
         self._wakeup = Wakeup(world.kernel, self._on_timer)
@@ -100,16 +101,16 @@ class SimCoordinator:
         self._boots += 1
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
-        connection = self.connection = Connection(self.world.broker, self.port, self._on_bus_event)
-        core = self.core = Core(
+        self.connection = Connection(self.world.broker, self.port, self._on_bus_event)
+        self.core = Core(
             f"coordinator-{self._boots}", tables, self.rules, files=self.files, credentials=self._credentials
         )
-        self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
-        connection.subscribe(*inbox_filters(self.world.fleet))
-        connection.start()
+        self._exchange = Exchange(self.world.fleet, self.core, self._boots, self.connection.publish)
+        self.connection.subscribe(*inbox_filters(self.world.fleet))
+        self.connection.start()
 
     def kill(self) -> None:
-        if self.alive and self.connection is not None:
+        if self.alive:
             self.alive = False
             self._wakeup.set(None)
             self.connection.kill()
@@ -133,7 +134,6 @@ class SimCoordinator:
         The default content is a marker that stands in for a real model. `signature` describes the model's inputs and
         outputs, and `fields` sets further fields of the version.
         """
-        assert self.core is not None
         file = self.files.put(content)
         fields = {"user": USER, "exports": {"float32": Export("float32", file, signature)}, **fields}
         version = self.core.registrar.add(self.world.kernel.now, ModelVersion(name=name, source=file, **fields))
@@ -150,13 +150,12 @@ class SimCoordinator:
     def _run_check(self, boots: int, check: CheckModel) -> None:
         """Export or verify a model file, and report the outcome to the registrar, which adds the model versions."""
         # A real check runs in a child process, so it does not survive a restart of the coordinator.
-        if self.alive and self.core is not None and boots == self._boots:
+        if self.alive and boots == self._boots:
             self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))
             self._perform_effects()
 
     def reply(self, command: str, arguments: dict[str, Any]) -> Reply:
         """Handle a request at once, and return the reply with its typed body."""
-        assert self.core is not None
         self._request_count += 1
         session = f"s{self._request_count}"
         request = Request(f"r{self._request_count}", command, arguments)
@@ -165,7 +164,7 @@ class SimCoordinator:
         return self.replies.pop(session)
 
     def _on_bus_event(self, event: BusEvent) -> None:
-        if not self.alive or self._exchange is None:
+        if not self.alive:
             return
         try:
             self._exchange.on_bus(self.world.kernel.now, event)
@@ -174,16 +173,13 @@ class SimCoordinator:
         self._perform_effects()
 
     def _on_timer(self) -> None:
-        if self.alive and self._exchange is not None:
+        if self.alive:
             self._exchange.on_timer(self.world.kernel.now)
             self._perform_effects()
 
     def _perform_effects(self) -> None:
         exchange = self._exchange
-        connection = self.connection
         now = self.world.kernel.now
-        assert exchange is not None
-        assert connection is not None
         while effects := exchange.take_effects():
             for effect in effects:
                 match effect:
@@ -191,7 +187,7 @@ class SimCoordinator:
                         self._write_rows(rows)
                     case SendToNode():
                         for frame in exchange.encode_frames(now, effect):
-                            connection.publish(*frame, qos=1)
+                            self.connection.publish(*frame, qos=1)
                     case SendReply(_, session, reply):
                         self.replies[session] = reply
                     case StoreResult(received, files):
@@ -211,7 +207,7 @@ class SimCoordinator:
                     case EraseResult(job):
                         self.results.pop(job, None)
                         self.kept_models.pop(job, None)
-                    case EraseFiles() if self.core is not None:
+                    case EraseFiles():
                         self.core.files.erase(now, effect)
                     case AcknowledgeResult():
                         exchange.on_accepted(effect)

@@ -9,6 +9,7 @@ dry run.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
@@ -173,26 +174,25 @@ def torch_backend(
         try_export: Whether a Learner's preflight, its check before the job starts, also tries the export to ONNX.
         paths: The data sets of a built-in model by name, like an agent's `datasets:` section.
     """
+    open_named = partial(open_backend, job=job, slots=slots, roster_size=roster_size)
     if method_of(job).serves:  # the job answers inference requests
-        backend = open_backend("onnx", job, slots, roster_size, simulated=True)
-        costs = nominal_costs(job, 0)
+        backend, costs = open_named("onnx", simulated=True), nominal_costs(job, 0)
     elif method_of(job).gives_exports:  # the job converts a model to ONNX
-        backend = open_backend("exports", job, slots, roster_size, allow_models=allow_models)
-        costs = nominal_costs(job, 0)
+        backend, costs = open_named("exports", allow_models=allow_models), nominal_costs(job, 0)
     elif job.learner is not UNSET:
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     elif job.learns_machines:
         if job.model.get("source"):
-            backend = open_backend("photo_baseline", job, slots, roster_size, paths=paths, weights=weights)
+            backend = open_named("photo_baseline", paths=paths, weights=weights)
         else:
-            backend = open_backend("baseline", job, slots, roster_size, paths=paths)
+            backend = open_named("baseline", paths=paths)
         costs = replace(model_costs(job, resolve_model(job.model, None, 1), 0, roster_size), steps_of=lambda slot: 1)
     elif job.fits_from_sums:
-        backend, costs = _numpy_backend(
-            "sums", job, slots, roster_size, weights=weights, inherited=inherited, paths=paths
-        )
+        backend = open_named("sums", evaluates=True, weights=weights, inherited=inherited, paths=paths)
+        costs = _numpy_costs(job, backend, roster_size)
     elif job.finds_objects:
-        backend, costs = _numpy_backend("detector", job, slots, roster_size, weights=weights, paths=paths)
+        backend = open_named("detector", evaluates=True, weights=weights, paths=paths)
+        costs = _numpy_costs(job, backend, roster_size)
     else:
         backend, costs = _model_backend(
             job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited, paths=paths
@@ -212,26 +212,23 @@ def _model_backend(
 
     # A torch backend that can also measure exactly how far the nodes' models are from their mean.
     backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, **backend_options)
-    spec = backend.models.spec
-    test_examples = backend.rows.test_count() if method_of(job).reads_data else 0
-    costs = model_costs(job, spec, test_examples, roster_size)
+    costs = model_costs(
+        job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size
+    )
     if job.train.local_epochs is not UNSET:
         # The 0 is a fixed number of steps, which `local_epochs` overrides.
-        costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
+        costs = replace(costs, steps_of=lambda slot: job.train.steps_for(backend.count_rows(slot), 0))
     return backend, costs
 
 
-def _numpy_backend(
-    name: str, job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
-) -> tuple[Backend, OpCosts]:
-    """Open the backend of a model from sums or of a detector, whose steps follow from a slot's number of rows."""
-    backend: Any = open_backend(name, job, slots, roster_size, evaluates=True, **backend_options)
+def _numpy_costs(job: JobFile, backend: Any, roster_size: int) -> OpCosts:
+    """Return the costs of a model from sums or of a detector, whose steps follow from a slot's number of rows."""
 
     def steps_of(slot: int) -> int:
         rows = backend.count_rows(slot)
         return sums_steps(job, backend.spec, rows) if job.fits_from_sums else job.train.steps_for(rows, 1)
 
-    return backend, replace(model_costs(job, backend.spec, backend.rows.test_count(), roster_size), steps_of=steps_of)
+    return replace(model_costs(job, backend.spec, backend.rows.test_count(), roster_size), steps_of=steps_of)
 
 
 def _learner_backend(

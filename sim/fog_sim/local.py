@@ -139,7 +139,6 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     """Give the result of `run_on` to the fleet's coordinator, which then answers as for any finished job."""
     coordinator = world.coordinator
     collection_policy = personalised_model_policy(job)
-    assert coordinator.core is not None
 
     def store_model(model: Any) -> StoredFile:
         return coordinator.files.put(bytes(run.backend.encode(model)))
@@ -152,12 +151,12 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
         file = store_model(run.own[slot])
         return Blob(file.digest, file.size_bytes)
 
-    job_record = coordinator.core.job_table[job.name].job
+    entry = coordinator.core.job_table[job.name]
     for text, slots in getattr(run.backend, "warnings", {}).items():
         for slot in slots:
-            record_warnings(job_record, job_record.roster[slot], [text])
+            record_warnings(entry.job, entry.job.roster[slot], [text])
     weights = None if run.weights is None else store_model(run.weights)
-    personalised_slots = range(len(job_record.roster)) if collection_policy is not None else ()
+    personalised_slots = range(len(entry.job.roster)) if collection_policy is not None else ()
     files = ResultFiles(
         weights if method_of(job).gives_model else None,
         personalised={slot: personalised_blob(slot) for slot in personalised_slots},
@@ -167,7 +166,7 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     coordinator.kept_models[job.name] = {
         round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()
     }
-    record_baseline_report(coordinator.core.job_table[job.name], coordinator.results[job.name])
+    record_baseline_report(entry, coordinator.results[job.name])
     # The "" after the digest is the failure reason, which is empty for a job that has succeeded.
     coordinator.core.on_result(
         world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files
@@ -186,7 +185,6 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
         )
     name = world.submit(job_spec(job))
     world.require_placed(name)
-    assert world.coordinator.core is not None
     job_record = world.coordinator.core.job_table[name].job
     world.kernel.run(
         world.kernel.now + START_TIMEOUT_S, lambda: job_record.state == RUNNING or job_record.state in ENDED_STATES

@@ -177,8 +177,7 @@ class Connection:
         """Simulate a power loss. The broker notices when the keepalive expires, or when the machine is back."""
         self.open = False
         self.on_event = lambda event: None
-        session = self.session
-        self.broker.kernel.after(KEEPALIVE_S, lambda: self.broker.expire(self, session))
+        self.broker.kernel.after(KEEPALIVE_S, partial(self.broker.expire, self, self.session))
 
 
 class SimBroker:
@@ -209,21 +208,23 @@ class SimBroker:
         """Called with every message that a broker receives."""
         self._random = random.Random(f"broker-{seed}")
 
+    def connections_of(self, port: Port) -> list[Connection]:
+        return [connection for connection in self.connections if connection.port is port]
+
     def connect(self, connection: Connection, delay: float | None = None) -> None:
         """Bring a connection online after a round trip, retrying with jitter while the broker or the link is down."""
-        link = connection.port.link
-        wait = 2 * link.latency_s if delay is None else delay
+        port = connection.port
 
         def attempt() -> None:
             if not connection.open or connection.online:
                 return
             # `up` is the state of the cloud's broker. A node at a site with a bridge connects to the site's broker.
-            is_broker_down = not (self.up or connection.port.site in self.bridges)
-            carrier = self.carriers.get(connection.port)
+            is_broker_down = not (self.up or port.site in self.bridges)
+            carrier = self.carriers.get(port)
             if (
                 is_broker_down
-                or connection.port.is_cut
-                or self.kernel.now < connection.port.black_hole_until
+                or port.is_cut
+                or self.kernel.now < port.black_hole_until
                 or (carrier is not None and not carrier.can_connect())
             ):
                 self.connect(connection, self._random.uniform(0.2, 2.0))
@@ -237,7 +238,7 @@ class SimBroker:
                 self.subscribe(connection, filter_)
             connection.on_event(Connected())
 
-        self.kernel.after(wait, attempt)
+        self.kernel.after(2 * port.link.latency_s if delay is None else delay, attempt)
 
     def subscribe(self, connection: Connection, filter_: str) -> None:
         self.filters.add(filter_, connection)
@@ -268,13 +269,13 @@ class SimBroker:
         interface = self._interface_for(port, packet)
         # The topic's kind begins with "bulk~" for a job's traffic, as opposed to control messages.
         is_task_data = f"/{BULK}~" in topic
+        on_arrival: Action = partial(self._accept, sender, sender.session, packet, retain)
         if interface is port and port in self.carriers:
-            self.carriers[port].send(sender, packet, partial(self._accept, sender, sender.session, packet, retain))
+            self.carriers[port].send(sender, packet, on_arrival)
         elif qos == 0 and interface.link.loss and self._random.random() < interface.link.loss:
             self.lost_frames += 1
             interface.send(self.kernel, packet.size_bytes, lambda: None, sender.energy_account, is_task_data)
         else:
-            on_arrival = partial(self._accept, sender, sender.session, packet, retain)
             interface.send(self.kernel, packet.size_bytes, on_arrival, sender.energy_account, is_task_data)
 
     def _interface_for(self, port: Port, packet: Packet) -> NetworkInterface:
@@ -322,14 +323,14 @@ class SimBroker:
         bridged_subscribers: dict[str, list[Connection]] = {}
         for connection in self._receive_and_match(CLOUD_SITE, packet):
             site = connection.port.site
-            if site in self.bridges:
-                if site != origin:
-                    bridged_subscribers.setdefault(site, []).append(connection)
-            elif site not in self.severed_sites:
+            if site in self.severed_sites:
+                continue
+            if site not in self.bridges:
                 self._deliver(connection, packet)
+            elif site != origin:
+                bridged_subscribers.setdefault(site, []).append(connection)
         for site, connections in bridged_subscribers.items():
-            if site not in self.severed_sites:
-                self._send_over_bridge(site, connections, packet)
+            self._send_over_bridge(site, connections, packet)
 
     def _receive_and_match(self, broker: str, packet: Packet) -> list[Connection]:
         """Record that a broker has received a message, and return its subscribers at all brokers."""
@@ -398,11 +399,7 @@ class SimBroker:
         self.retained.clear()
         for connection in [c for c in self.connections if c.port.site not in self.bridges]:
             self.drop(connection, "broker restarted", with_will=False)
-
-        def restore() -> None:
-            self.up = True
-
-        self.kernel.after(downtime_s, restore)
+        self.kernel.after(downtime_s, lambda: setattr(self, "up", True))
 
     def sever(self, site: str, seconds: float) -> None:
         """Cut a site off from the cloud for a while. Messages that would cross are lost, but its broker stays up."""
@@ -412,20 +409,16 @@ class SimBroker:
     def cut(self, port: Port, seconds: float) -> None:
         """Cut a node's link for a while; both ends of its connections notice at once."""
         port.is_cut = True
-        for connection in [c for c in self.connections if c.port is port]:
+        for connection in self.connections_of(port):
             self.drop(connection, "link cut", with_will=True)
-
-        def restore() -> None:
-            port.is_cut = False
-
-        self.kernel.after(seconds, restore)
+        self.kernel.after(seconds, lambda: setattr(port, "is_cut", False))
 
     def black_hole(self, port: Port, seconds: float) -> None:
         """Hold back all frames of a node for a while; the broker drops its connections after their keepalive."""
         port.black_hole_until = max(port.black_hole_until, self.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
-            for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
-                self.kernel.after(KEEPALIVE_S, partial(self.expire, connection, session))
+            for connection in self.connections_of(port):
+                self.kernel.after(KEEPALIVE_S, partial(self.expire, connection, connection.session))
 
     def expire(self, connection: Connection, session: int) -> None:
         """Drop a connection whose keepalive has run out, unless it has reconnected since that session."""
@@ -442,12 +435,12 @@ class SimBroker:
             if connection.open and connection.session == session:
                 self.drop(connection, "half open", with_will=False)
 
-        for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
+        for connection in self.connections_of(port):
             self._close_on_broker(connection, with_will=True)
-            self.kernel.after(min(seconds, KEEPALIVE_S), partial(notice_drop, connection, session))
+            self.kernel.after(min(seconds, KEEPALIVE_S), partial(notice_drop, connection, connection.session))
 
     def reset(self, port: Port) -> None:
-        for connection in [c for c in self.connections if c.port is port]:
+        for connection in self.connections_of(port):
             self.drop(connection, "reset", with_will=True)
 
     def slow(self, port: Port, seconds: float) -> None:
@@ -463,7 +456,6 @@ class SimBroker:
 
 
 def _matches(filter_: str, topic: str) -> bool:
+    """Whether a filter matches a topic that has as many levels."""
     filter_levels, levels = filter_.split("/"), topic.split("/")
-    return len(filter_levels) == len(levels) and all(
-        filter_level in ("+", level) for filter_level, level in zip(filter_levels, levels, strict=True)
-    )
+    return all(filter_level in ("+", level) for filter_level, level in zip(filter_levels, levels, strict=True))

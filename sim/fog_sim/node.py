@@ -59,7 +59,13 @@ class SimNode:
     - Alive: events are handled at once. This ends with `power_loss`, or when the agent exits after `stop`. The workers
       end with the agent.
     - Frozen: the node is alive, but `when_awake` queues its events and replays them in order after `frozen_until`.
+
+    `core` and `connection` exist from the first boot on.
     """
+
+    core: AgentCore
+    connection: Connection
+    _messaging: AgentMessaging
 
     def __init__(
         self,
@@ -99,8 +105,6 @@ class SimNode:
         self.chunk_bytes = chunk_bytes
         self.keys: IdentityKeys | None = None
         """The node's identity, which it has only if the simulated nodes use end-to-end encryption."""
-        self.core: AgentCore | None = None
-        self.connection: Connection | None = None
         self._boots = 0
         self._boot_baseline = (0.0, 0.0)
         """The time and the radios' tail energy in joules when the agent started. The tail is the time that a radio
@@ -110,7 +114,6 @@ class SimNode:
         """Joules of the agent's messages."""
         self._worker_joules: dict[tuple[str, int], EnergyBreakdown] = {}
         """The last reported energy of each worker since the agent started, by job and incarnation (restart count)."""
-        self._messaging: AgentMessaging | None = None
         self._vanished: list[Connection] = []
         """Connections that were lost in a power cut, and that the broker may still consider open."""
         self._limits = limits
@@ -123,10 +126,14 @@ class SimNode:
         `byte_j` is the joules per byte at the network interface. `step_s`, the overhead of each training step within an
         op, is 0 here.
         """
-        speed = self.speed_gauges()
-        board = self.board
-        watts = {"idle_w": board.idle_w, "core_w": board.core_w, "byte_j": self.port.link.facts().byte_j}
-        return replace(self.profile, step_s=0.0, **speed_facts(speed), **watts)
+        return replace(
+            self.profile,
+            step_s=0.0,
+            idle_w=self.board.idle_w,
+            core_w=self.board.core_w,
+            byte_j=self.port.link.facts().byte_j,
+            **speed_facts(self.speed_gauges()),
+        )
 
     def speed_gauges(self) -> dict[str, float]:
         """Return the speed gauges that a worker would measure here. A simulated message costs no CPU time."""
@@ -143,7 +150,6 @@ class SimNode:
             self.when_awake(None, self._announce)
 
     def _announce(self) -> None:
-        assert self.core is not None
         rate = self.port.link.up_bytes_s
         self.core.announce_profile(
             replace(self.core.profile, links=self.profile.links, bandwidth_bytes_s=rate), self.world.kernel.now
@@ -174,14 +180,13 @@ class SimNode:
         for connection in self._vanished:
             self.world.broker.drop(connection, "its client is back", with_will=True)
         self._vanished.clear()
-        nonce = f"{self.name}-{self._boots}"
         now = self.world.kernel.now
         self._boot_baseline = (now, self.port.tail_j(now))
         self._agent_joules = EnergyBreakdown()
         self._worker_joules = {}
         self.core = AgentCore(
             self.name,
-            nonce,
+            f"{self.name}-{self._boots}",
             self._measured_profile(),
             self._limits,
             self.disk.incarnations,
@@ -225,9 +230,7 @@ class SimNode:
         for worker in list(self.workers.values()):
             worker.end()
         self.workers.clear()
-        for connection in connections:
-            if connection is None:
-                continue
+        for connection in filter(None, connections):
             if silent:
                 connection.vanish()
                 self._vanished.append(connection)
@@ -243,13 +246,13 @@ class SimNode:
         """SIGSTOP for a while. The broker drops the connections when their keepalive ends."""
         self.frozen_until = max(self.frozen_until, self.world.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
-            for connection in [c for c in self.world.broker.connections if c.port is self.port]:
+            for connection in self.world.broker.connections_of(self.port):
                 drop = partial(self.world.broker.drop, connection, "keepalive", with_will=True)
                 self.world.kernel.after(KEEPALIVE_S, drop)
 
     def stop(self) -> None:
         """Ask the agent to shut down cleanly, as SIGTERM does."""
-        if self.alive and self.core is not None:
+        if self.alive:
             self.core.on_stop(self.world.kernel.now)
             self._perform_effects()
 
@@ -281,27 +284,24 @@ class SimNode:
             self.when_awake(*self._postponed.pop(0))
 
     def schedule(self, seconds: float, worker: SimWorker, action: Callable[[], None]) -> None:
-        kernel = self.world.kernel
-        kernel.at(kernel.now + seconds, partial(self.when_awake, worker, action))
+        self.world.kernel.at(self.world.kernel.now + seconds, partial(self.when_awake, worker, action))
 
     # -- agent -----------------------------------------------------------------------------
 
     def _on_bus_event(self, event: BusEvent) -> None:
-        if self._messaging is not None:
-            self._report_link()
-            with contextlib.suppress(WireError):
-                self._messaging.on_bus_event(self.world.kernel.now, event)
-            self._perform_effects()
+        self._report_link()
+        with contextlib.suppress(WireError):
+            self._messaging.on_bus_event(self.world.kernel.now, event)
+        self._perform_effects()
 
     def _on_timer(self) -> None:
-        if self.core is not None:
-            self._report_link()
-            self.core.on_sample(self._sample())
-            self.core.on_timer(self.world.kernel.now)
-            self._perform_effects()
+        self._report_link()
+        self.core.on_sample(self._sample())
+        self.core.on_timer(self.world.kernel.now)
+        self._perform_effects()
 
     def _report_link(self) -> None:
-        if self.core is not None and self.connection is not None and (stats := self.connection.stats) is not None:
+        if (stats := self.connection.stats) is not None:
             self.core.on_link_stats(stats, TODAY, self.world.kernel.now)
 
     def _sample(self) -> NodeSample:
@@ -318,7 +318,7 @@ class SimNode:
         return NodeSample(gauges=gauges, counters=counters, energy_j={"modelled": total_joules.total})
 
     def on_worker_state(self, worker: SimWorker, state: WorkerState, urgent: bool) -> None:
-        if self.core is not None and self.alive:
+        if self.alive:
             self._worker_joules[worker.job, worker.incarnation] = replace(worker.joules)
             self.core.on_worker_state(worker.job, state, urgent, self.world.kernel.now)
             if worker.connection is not None and (stats := worker.connection.stats) is not None:
@@ -335,15 +335,12 @@ class SimNode:
     def on_worker_exited(self, worker: SimWorker, code: int) -> None:
         if self.workers.get(worker.job) is worker:
             del self.workers[worker.job]
-        if self.core is not None and self.alive:
+        if self.alive:
             self.core.on_worker_exited(worker.job, worker.incarnation, code, self.world.kernel.now)
             self._perform_effects()
 
     def _perform_effects(self) -> None:
         core, messaging, connection = self.core, self._messaging, self.connection
-        assert core is not None
-        assert messaging is not None
-        assert connection is not None
         for effect in core.take_effects():
             match effect:
                 case (

@@ -364,20 +364,8 @@ class SimWorker:
             # The error cannot quote training data (`reads_rows`), so its text need not be redacted.
             self.core.on_prepare_failed(now, (problem_of(error, reads_rows=False),))
             return
-        # If the shared backend's problems come from one slot, only the node that has this slot fails.
-        failing_slot = getattr(shared.backend, "unfit_slot", None)
-        if shared.problems and (failing_slot is None or failing_slot in self._local_slots(desired)):
-            self.core.on_prepare_failed(now, tuple(shared.problems))
-            return
-        sums_over_air = bool(node.world.station and node.world.station.air)
-        if sums_over_air and shared.job.privacy.is_enabled:
-            self.core.on_prepare_failed(now, (AIR_PRIVACY_REASON,))
-            return
-        is_outside_cell = node.port.terminal is None
-        if sums_over_air and is_outside_cell and self._local_slots(desired):
-            self.core.on_prepare_failed(now, (OUTSIDE_CELL_REASON,))
-            return
-        if shared.job.privacy.is_enabled and not shared.problems:
+        problems = self._refusal(shared, desired)
+        if shared.job.privacy.is_enabled and not (problems or shared.problems):
             from fog_learning.privacy.guard import PrivacyGuard
 
             secrets = self.core.node_secrets(
@@ -391,9 +379,10 @@ class SimWorker:
                 partial(node.disk.log, self.job),
                 node.disk.ledgers,  # the privacy budget that has been spent
             )
-            if problems := self._guard.preflight(self._local_slots(desired)):
-                self.core.on_prepare_failed(now, tuple(problems))
-                return
+            problems = self._guard.preflight(self._local_slots(desired))
+        if problems:
+            self.core.on_prepare_failed(now, tuple(problems))
+            return
         disk = node.disk.for_job(self.job)
         self.core.on_prepared(
             now,
@@ -409,6 +398,19 @@ class SimWorker:
         if self.core.host is not None and desired.placement.slots > MAX_SLOTS_WITH_EVENT_LOG:
             self.core.host.event_log.disable()
 
+    def _refusal(self, shared: SharedBackend, desired: DesiredJob) -> list[str]:
+        # If the shared backend's problems come from one slot, only the node that has this slot fails.
+        failing_slot = getattr(shared.backend, "unfit_slot", None)
+        if shared.problems and (failing_slot is None or failing_slot in self._local_slots(desired)):
+            return shared.problems
+        station = self.node.world.station
+        if station and station.air:
+            if shared.job.privacy.is_enabled:
+                return [AIR_PRIVACY_REASON]
+            if self.node.port.terminal is None and self._local_slots(desired):
+                return [OUTSIDE_CELL_REASON]
+        return []
+
     def _local_slots(self, desired: DesiredJob) -> Collection[int]:
         slot_by_task, _ = hosting.slots_of(desired, self.node.name)
         return slot_by_task.values()
@@ -416,8 +418,7 @@ class SimWorker:
     def _begin_ops(self) -> None:
         """Begin the next ordinary op, and in a serving job the next concurrent one, unless such an op is running."""
         is_serving = self._shared is not None and self._shared.costs.method.serves
-        op_kinds = (False, True) if is_serving else (False,)
-        for concurrent in op_kinds:
+        for concurrent in (False, True) if is_serving else (False,):
             if self._busy[concurrent]:
                 continue
             compute = next((queued for queued in self._ops if queued.concurrent == concurrent), None)
@@ -434,8 +435,9 @@ class SimWorker:
         params = hosting.op_params(shared.job, compute.op, compute.params, host.table.peers.get(compute.task))
         flops = shared.costs.flops(compute.op, params)
         seconds = (node.model.op_overhead_s + flops / node.model.flops) * node.slowness
-        node.op_joules += seconds * node.board.core_w
-        self.joules.compute += seconds * node.board.core_w
+        joules = seconds * node.board.core_w
+        node.op_joules += joules
+        self.joules.compute += joules
         station = node.world.station
         extra_wait_s = 0.0
         air = station.air if station else None
@@ -455,11 +457,10 @@ class SimWorker:
                     partial(node.disk.log, self.job),
                 )
         except OpError as error:
-            reason = problem_of(error)
-            node.schedule(seconds, self, lambda: self._op_failed(compute, reason))
+            node.schedule(seconds, self, partial(self._op_failed, compute, problem_of(error)))
             return
         if station is not None:
-            station.record_work(compute.task, host.rounds().get(compute.task, 0), seconds, seconds * node.board.core_w)
+            station.record_work(compute.task, host.rounds().get(compute.task, 0), seconds, joules)
             if compute.op == GRANT_OP:  # the server asks which nodes may send in this round
                 metrics, extra_wait_s = station.run_grant_op(compute.params, host.table.peers, shared.job, shared.costs)
         done = partial(self._op_done, compute, outputs, metrics, seconds)
@@ -491,10 +492,8 @@ class SimWorker:
 
     def _on_checkpoint_written(self, persist: Persist, seconds: float) -> None:
         host = self.core.host
-        record = persist.record
-        replica = persist.replica
         assert host is not None
-        self.node.disk.for_job(self.job).write(record, replica, host.refs.blobs.get)
-        self.node.world.on_checkpoint_written(self.node.name, record, replica)
+        self.node.disk.for_job(self.job).write(persist.record, persist.replica, host.refs.blobs.get)
+        self.node.world.on_checkpoint_written(self.node.name, persist.record, persist.replica)
         self.core.on_checkpoint_written(self._now, persist, seconds)
         self._perform_effects()

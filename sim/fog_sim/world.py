@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TextIO
 
-import msgspec
 from msgspec.structs import asdict, replace
 
 from fog_agent.daemon.supervisor import AgentLimits
@@ -137,27 +136,16 @@ class Simulation:
         """The base station, or None unless the cell schedules the nodes' updates or sums them over the air."""
         self._limits = AgentLimits(heartbeat_s=heartbeat_s, probe_bytes=16 * 1024)
         self._chunk_bytes = chunk_bytes
-        cloud = Profile(
-            tier="cloud",
-            site="cloud",
-            cores=8,
-            memory_bytes=16 << 30,
-            memory_free_bytes=16 << 30,
-            torch=True,
-            onnx=True,
-        )
+        cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30)
         self._add_node("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
-        node_specs: Sequence[NodeSpec]
         if isinstance(nodes, int):
-            node_specs = [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))]
-        else:
-            node_specs = nodes
+            nodes = [NodeSpec(node_spec.name, *tiers(index)) for index, node_spec in enumerate(flat_fleet(nodes))]
         if fleet.mobility is not None:
-            mobile_nodes = [node_spec.name for node_spec in node_specs if node_spec.tier in ("thing", "edge")]
+            mobile_nodes = [node_spec.name for node_spec in nodes if node_spec.tier in ("thing", "edge")]
             self.broker.mobility = Mobility(fleet.mobility, mobile_nodes)
             self.kernel.at(0.0, partial(self._report_links, self.broker.mobility))
-        with scaled_gc_threshold(len(node_specs)):
-            for node_spec in node_specs:
+        with scaled_gc_threshold(len(nodes)):
+            for node_spec in nodes:
                 self._add_modelled_node(node_spec, rng)
         self.coordinator.boot()
         for node in self.nodes.values():
@@ -184,9 +172,6 @@ class Simulation:
             site=node_spec.site,
             cores=4,
             memory_bytes=4 << 30,
-            memory_free_bytes=4 << 30,
-            torch=True,
-            onnx=True,
             **asdict(port.link.facts()),
         )
         # A bridge is the link between a site's broker and the cloud's, which the whole site shares.
@@ -198,11 +183,11 @@ class Simulation:
     def _add_node(self, name: str, profile: Profile, model: NodeModel, port: Port) -> None:
         if (keys := self._keys(name, "node")) is not None:
             # `aes` says that the processor has AES instructions.
-            profile = msgspec.structs.replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
+            profile = replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
         self.nodes[name] = SimNode(
             self,
             name,
-            replace(profile, privacy="simulated"),
+            replace(profile, memory_free_bytes=profile.memory_bytes, torch=True, onnx=True, privacy="simulated"),
             model,
             port,
             seed=self.seed,
@@ -260,7 +245,6 @@ class Simulation:
 
         Raises TimedOut if they are not online after `limit_s` virtual seconds.
         """
-        assert self.coordinator.core is not None
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(START_S)
             while (online := sum(node.online for node in self.coordinator.core.node_table)) < len(self.nodes):
@@ -296,7 +280,6 @@ class Simulation:
     def require_placed(self, job: str) -> None:
         """Raise ConfigError if a job that was just submitted waits for nodes, which will not come by themselves."""
         core = self.coordinator.core
-        assert core is not None
         record = core.job_table[job].job
         if record.state in (WAITING, QUEUED) and sum(node.online for node in core.node_table) == len(self.nodes):
             is_too_large = " MB" in record.reason
@@ -339,7 +322,7 @@ class Simulation:
             case "clock_ahead" | "clock_behind":
                 pass  # the simulation has no wall clock
             case "pause":
-                self._pause(fault.seconds)
+                self._hold(fault.seconds, self._pause_jobs)
             case "join":
                 self._join(fault.node)
             case _ if node is None:
@@ -373,7 +356,9 @@ class Simulation:
             case "slow":
                 self.broker.slow(node.port, fault.seconds)
             case "drain":
-                self._drain(fault.node, fault.seconds)
+                self._hold(
+                    fault.seconds, lambda undo: self.coordinator.request("node.drain", node=fault.node, undo=undo)
+                )
             case "disk_full":
                 node.disk.full = True
                 schedule_after(fault.seconds, lambda: setattr(node.disk, "full", False))
@@ -387,24 +372,18 @@ class Simulation:
             self._add_modelled_node(NodeSpec(name, "edge", "home"), random.Random(f"{name}-{self.seed}"))
         self.nodes[name].boot()
 
-    def _drain(self, node: str, seconds: float, undo: bool = False) -> None:
-        """Move all work off a node as soon as the coordinator is alive, and allow work again `seconds` later."""
+    def _hold(self, seconds: float, request: Callable[[bool], object], undo: bool = False) -> None:
+        """Make a request as soon as the coordinator is alive, and make it with `undo` set `seconds` later."""
         if not self.coordinator.alive:
-            self.kernel.after(1.0, lambda: self._drain(node, seconds, undo))
+            self.kernel.after(1.0, partial(self._hold, seconds, request, undo))
             return
-        self.coordinator.request("node.drain", node=node, undo=undo)
+        request(undo)
         if not undo:
-            self.kernel.after(seconds, lambda: self._drain(node, seconds, undo=True))
+            self.kernel.after(seconds, partial(self._hold, seconds, request, undo=True))
 
-    def _pause(self, seconds: float, undo: bool = False) -> None:
-        """Pause all jobs as soon as the coordinator is alive, and resume them `seconds` later."""
-        if not self.coordinator.alive:
-            self.kernel.after(1.0, lambda: self._pause(seconds, undo))
-            return
+    def _pause_jobs(self, undo: bool) -> None:
         for job in self.coordinator.ask(ListJobs(active=True)).jobs:
             self.coordinator.request("job.resume" if undo else "job.pause", job=job.job)
-        if not undo:
-            self.kernel.after(seconds, lambda: self._pause(seconds, undo=True))
 
     def status(self, job: str) -> dict[str, Any]:
         """Return the job's status as the JSON that the command-line client prints."""
@@ -414,7 +393,6 @@ class Simulation:
         """Return the radio metrics of the job's closed rounds, or None if there is no base `station`."""
         if self.station is None:
             return None
-        assert self.coordinator.core is not None
         rounds = self.coordinator.core.job_table[job].history.rounds
         return radio_report(self.station.log, [rounds[number].record for number in sorted(rounds)], self.station.air)
 
@@ -432,16 +410,14 @@ class Simulation:
         """
 
         def report() -> bool:
-            if on_progress is not None and self.kernel.events % EVENTS_PER_PROGRESS == 0:
-                rounds = self._round_progress(job)
-                if rounds is not None:
-                    on_progress(*rounds)
+            if on_progress and self.kernel.events % EVENTS_PER_PROGRESS == 0 and (rounds := self._round_progress(job)):
+                on_progress(*rounds)
             return False  # the kernel asks whether to stop
 
         until = self.kernel.now + limit_s
         with scaled_gc_threshold(len(self.nodes)):
             while self.kernel.now < until:
-                self.kernel.run(min(until, self.kernel.now + 1.0), report if on_progress is not None else None)
+                self.kernel.run(min(until, self.kernel.now + 1.0), report if on_progress else None)
                 look()
                 if self.kernel.now < until and not self.kernel.pending:
                     break
@@ -454,7 +430,7 @@ class Simulation:
 
         This reads the state of the root directly, because the coordinator learns of a closed round only later.
         """
-        entry = self.coordinator.core.job_table.get(job) if self.coordinator.core is not None else None
+        entry = self.coordinator.core.job_table.get(job)
         if entry is None:
             return None
         root = entry.job.assignment_of(entry.job.root)
@@ -466,11 +442,11 @@ class Simulation:
 
     def _has_ended(self, job: str) -> bool:
         core = self.coordinator.core
-        return core is not None and displayed_state(core, core.job_table[job].job) in ENDED_STATES
+        return displayed_state(core, core.job_table[job].job) in ENDED_STATES
 
 
 def _scale_link(link: LinkModel, factor: float) -> LinkModel:
-    return msgspec.structs.replace(link, up_bytes_s=link.up_bytes_s * factor, down_bytes_s=link.down_bytes_s * factor)
+    return replace(link, up_bytes_s=link.up_bytes_s * factor, down_bytes_s=link.down_bytes_s * factor)
 
 
 @contextmanager

@@ -267,7 +267,7 @@ def _simulate(
 
     def on_progress(simulation: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
         core = simulation.coordinator.core  # the coordinator's state, or None before it has booted
-        entry = core.job_table.get(setting.spec["name"]) if core is not None else None
+        entry = core.job_table.get(setting.spec["name"])
         if output and entry and entry.job.started_at is not None:
             for note in notes.new_in_lines(note_lines(entry.job)):
                 output.note(f"note: {note}")
@@ -326,7 +326,6 @@ def _tree_lines(simulation: Simulation, job: str) -> list[str]:
     from fog_coordinator.jobs.tree_changes import NEW_TREE
     from fog_coordinator.placement.auto_tree import explain_tree
 
-    assert simulation.coordinator.core is not None
     entry = simulation.coordinator.core.job_table[job]
     changes = [line.text for line in entry.log.lines if line.text.startswith(NEW_TREE)]
     lines = [

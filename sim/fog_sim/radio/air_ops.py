@@ -77,9 +77,8 @@ class AirOps:
         self.pending_transmission = None
         match op:
             case "accumulate":
-                part = self._read_report(inputs["add"], float(params["n"]))
                 reports = inputs.get("sum") or Reports(inputs["like"], [])
-                reports.parts.append(part)
+                reports.parts.append(self._read_report(inputs["add"], float(params["n"])))
                 return {"sum": reports}, {}
             case "accumulate_all":  # collect the batch separately, so that a bad report leaves the sum unchanged
                 batch = accumulate_each(partial(self.run, "accumulate", task), None, inputs, params)

@@ -139,17 +139,15 @@ class BlockScheduler:
                 candidate = candidates[candidate_index]
                 error = float(estimates.error_probability[pair])
                 bytes_s = float(estimates.bytes_s[pair])
-                garbled = Random(f"fading-{self._seed}-{round_number}-{candidate.node}").random() < error
-                power_w = float(estimates.power_w[pair])
                 grants.append(
                     Grant(
                         slot=candidate.slot,  # the number of the node's part of the training data
                         block=block,
-                        power_w=power_w,
+                        power_w=float(estimates.power_w[pair]),
                         bytes=candidate.bytes,
                         bytes_s=bytes_s,
                         error_probability=error,
-                        garbled=garbled,
+                        garbled=Random(f"fading-{self._seed}-{round_number}-{candidate.node}").random() < error,
                     )
                 )
                 mean_rate = self._mean_rate(candidate.node, round_number) + bytes_s / RATE_WINDOW_ROUNDS

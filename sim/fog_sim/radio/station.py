@@ -109,13 +109,9 @@ class BaseStation:
         round_number = int(params["round"])
         candidate_slots = set(requested_slots(params))
         # A peer is `live` once the process that runs its task is ready.
-        cell_peers = {
-            peer.slot: peer
-            for peer in peers.values()
-            if peer.slot in candidate_slots and peer.live and self._nodes[peer.node].port.terminal
-        }
-        live_slots = {peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live}
-        outside_slots = live_slots - cell_peers.keys()
+        live_peers = {peer.slot: peer for peer in peers.values() if peer.slot in candidate_slots and peer.live}
+        cell_peers = {slot: peer for slot, peer in live_peers.items() if self._nodes[peer.node].port.terminal}
+        outside_slots = live_peers.keys() - cell_peers.keys()
         max_examples = max([1, *(peer.examples for peer in cell_peers.values())])
         # What one node computes and sends in a round. Each of its `ops` adds a fixed overhead.
         round_cost = costs.node_round_cost(job)
@@ -142,10 +138,9 @@ class BaseStation:
         for grant in grants:
             peer = cell_peers[grant.slot]
             allowance = self._nodes[peer.node].port.allowance = BlockAllowance(grant.bytes, grant.bytes_s)
-            self._current_grants[peer.task] = GrantUse(
-                round_number, self._kernel.now, candidates[grant.slot], grant, allowance
-            )
-            self.log.append(self._current_grants[peer.task])
+            use = GrantUse(round_number, self._kernel.now, candidates[grant.slot], grant, allowance)
+            self._current_grants[peer.task] = use
+            self.log.append(use)
         silent = candidate_slots - outside_slots - {grant.slot for grant in grants}
         answer = GrantAnswer(frozenset(silent), frozenset(grant.slot for grant in grants if grant.garbled))
         wait_s = self.mode.idle_s if silent == candidate_slots else 0.0  # how long a round without senders lasts

@@ -286,7 +286,7 @@ class ServingRun:
     def _serving_states(self, name: str) -> list[ServingState]:
         """Return what the node's worker last reported to its agent."""
         node = self.world.nodes[name]
-        agent_job = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
+        agent_job = node.core.jobs.get(self._job) if node.alive else None
         job_state = agent_job.state if agent_job is not None and agent_job.running else None
         return [task.serving for task in (job_state.tasks if job_state else ()) if task.serving is not None]
 
