@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import msgspec
 from blake3 import blake3
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from fog_common.compat.formats import FORMAT, check_format
@@ -97,7 +98,7 @@ def job_card(
         classes: The class names of a job of format version 1, which has no `inputs`.
         base_digest: The digest of a Learner's frozen weights.
     """
-    if job.learner is not msgspec.UNSET:
+    if job.learner is not UNSET:
         section = msgspec.json.decode(msgspec.json.encode(job.learner))
         if isinstance(section.get("project"), str):  # a folder of the machine that submitted the job
             del section["project"]
@@ -139,7 +140,7 @@ def job_card(
         label=job.data.label,
         loss=job.loss,
         # If the nodes share only some blocks, the seed is needed to build the model's frozen weights again.
-        seed=job.seed if inputs is not None and inputs.frozen and method.shared(method_settings) else msgspec.UNSET,
+        seed=job.seed if inputs is not None and inputs.frozen and method.shared(method_settings) else UNSET,
     )
 
 
@@ -273,15 +274,15 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if (section := pretrained_of(card.model)) is None:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
-        return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
-    text: TextInput | msgspec.UnsetType = msgspec.UNSET
+        return spec, replace(inputs, image=UNSET) if partial_view else inputs
+    text: TextInput | UnsetType = UNSET
     if not section.pinned.image:  # `pinned` is the base model as fixed at submission, which takes images or text
         text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
     full_spec = spec if is_numpy_model(card.model) else full_network_spec(section, spec.classes)
     image = section.pinned.image
     if image and inputs.image:  # the bits come from the data, and not from the base
         image = replace(image, bits=inputs.image.bits)
-    return full_spec, replace(inputs, shape=section.raw_shape, image=image or msgspec.UNSET, text=text)
+    return full_spec, replace(inputs, shape=section.raw_shape, image=image or UNSET, text=text)
 
 
 def recorded_sound(inputs: Inputs) -> SoundInput | None:
@@ -342,7 +343,7 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
         return None
     if not traits.finds_anomalies:
         raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
-    if card.threshold is msgspec.UNSET:
+    if card.threshold is UNSET:
         raise ConfigError(
             f"{path} has no threshold, because no round of {card.job} was evaluated on held-out examples; "
             "train it again, see `fogctl docs anomalies`"
@@ -415,13 +416,12 @@ def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weight
             f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; "
             f"{PERSONALISED_MODEL_HINT}"
         )
-    stored_shapes = {name: tuple(tensor.shape) for name, tensor in weights.items()}
-    mismatched_tensors = (name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name))
-    if mismatched_tensor := next(mismatched_tensors, None):
-        raise ConfigError(
-            f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is "
-            f"{stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
-        )
+    for name in sorted(weights):
+        if (shape := tuple(weights[name].shape)) != shapes.get(name):
+            raise ConfigError(
+                f"{path}: its weights do not fit model {spec.name} here: {name} is "
+                f"{shape}, the model has {shapes.get(name, 'none')}"
+            )
 
 
 def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict[str, Inputs]:
@@ -466,7 +466,7 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
 
 
 def _columns_fit(inputs: Inputs) -> bool:
-    if inputs.columns is msgspec.UNSET:
+    if inputs.columns is UNSET:
         return len(inputs.features) in (0, 1, inputs.shape[0])
     names_match = tuple(column.name for column in inputs.columns) == inputs.features
     words_are_distinct = all(

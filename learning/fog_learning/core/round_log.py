@@ -168,17 +168,16 @@ class RoundLog(Struct):
         report_counts = report_counts_of(metrics)
         if histogram and THRESHOLD in metrics:
             report_counts[REPORT_FALSE_ALARMS] = count_above(histogram, metrics[THRESHOLD])
-        self._keep_report_counts(round_number, report_counts)
+        if REPORT_EXAMPLES in report_counts and self._supersedes(round_number, self.report_counts):
+            self.report_counts = (round_number, {name: int(count) for name, count in report_counts.items()})
         metrics = without_report_counts(metrics)
         if class_values := class_values_of(metrics):
-            is_newest = self.object_classes is UNSET or round_number >= self.object_classes[0]
-            if is_newest and round_number in self.unrated:
+            if self._supersedes(round_number, self.object_classes):
                 self.object_classes = (round_number, class_values)
             metrics = {name: value for name, value in metrics.items() if name not in class_values}
         if self.metrics is not UNSET:
             class_counts = confusion_matrix_or_class_totals(extract_counts(metrics))
-            is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
-            if class_counts and round_number in self.unrated and is_newest_with_counts:
+            if class_counts and self._supersedes(round_number, self.classes):
                 self.classes = (round_number, class_counts)
             metrics = self.metrics.for_round_record(metrics)
         self.hold_model(round_number, weights)
@@ -213,10 +212,7 @@ class RoundLog(Struct):
 
     def skip_evaluations(self) -> list[Command]:
         """Stop waiting for evaluations, and complete the waiting rounds without one."""
-        commands: list[Command] = []
-        for round_number in sorted(self.unrated):
-            commands += self.record_evaluation(round_number)
-        return commands
+        return [command for round_number in sorted(self.unrated) for command in self.record_evaluation(round_number)]
 
     def awaits_evaluation(self, round_number: int) -> bool:
         return round_number in self.unrated
@@ -250,10 +246,9 @@ class RoundLog(Struct):
             metrics = without_breakdowns(metrics) | {CLASS_COUNTS_ROUND: float(values_round)} | class_values
         return self._with_report_counts(metrics)
 
-    def _keep_report_counts(self, round_number: int, counts: Metrics) -> None:
-        is_newest = self.report_counts is UNSET or round_number >= self.report_counts[0]
-        if REPORT_EXAMPLES in counts and round_number in self.unrated and is_newest:
-            self.report_counts = (round_number, {name: int(count) for name, count in counts.items()})
+    def _supersedes(self, round_number: int, stored: tuple[int, object] | UnsetType) -> bool:
+        """Whether this round awaits its evaluation, and is no older than the round of the stored counts."""
+        return round_number in self.unrated and (stored is UNSET or round_number >= stored[0])
 
     def _with_report_counts(self, metrics: Metrics) -> Metrics:
         """Add the counts for the model's report to the metrics of the result, as far as they fit into a message."""
@@ -280,10 +275,8 @@ class RoundLog(Struct):
         weights = self.held.pop(round_number, None)
         has_model = weights is not None or round_number >= self.rounds  # the last round's model is the result
         if has_model and score is not None and isfinite(score) and self._beats_best(score):
-            if self.best is not None:
-                previous_best_round, _ = self.best
-                if not self._is_periodically_kept(previous_best_round):
-                    self.kept.pop(previous_best_round, None)
+            if self.best is not None and not self._is_periodically_kept(self.best[0]):
+                self.kept.pop(self.best[0], None)
             self.best = (round_number, score)
         is_best = self.best is not None and self.best[0] == round_number
         if weights is not None and (self._is_periodically_kept(round_number) or is_best):

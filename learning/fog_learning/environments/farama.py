@@ -28,17 +28,15 @@ A job may use them freely. For any other it must name the module (`import_target
 ONLY_AGENT: Final = "agent"
 
 
-def _has_safe_entry_point(environment_id: str) -> bool:
-    return str(gymnasium.spec(environment_id).entry_point).startswith(SAFE_ENTRY_POINTS)
-
-
 class SingleAgentAdapter:
     """Gives a Gymnasium environment the interface of a PettingZoo parallel environment with one agent."""
 
     possible_agents: Final = (ONLY_AGENT,)
 
     def __init__(self, settings: GymnasiumSettings) -> None:
-        if not settings.import_target and not _has_safe_entry_point(settings.id):
+        if not settings.import_target and not str(gymnasium.spec(settings.id).entry_point).startswith(
+            SAFE_ENTRY_POINTS
+        ):
             raise ConfigError(
                 "is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: "
                 f"pkg.mod:{settings.id}"
@@ -121,10 +119,7 @@ class VectorisedParallelEnv:
             agent_rewards[env_index] = self._values_per_agent(rewards, "reward")
             terminated = self._values_per_agent(terminations, "termination")
             truncated = self._values_per_agent(truncations, "truncation")
-            ended = [
-                bool(is_terminated or is_truncated)
-                for is_terminated, is_truncated in zip(terminated, truncated, strict=True)
-            ]
+            ended = list(map(any, zip(terminated, truncated, strict=True)))
             if any(ended) and not all(ended):
                 raise OpError(
                     f"agent {self._agent_names[ended.index(True)]} has ended while others continue; "

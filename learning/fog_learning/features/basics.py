@@ -99,13 +99,12 @@ def check_sections(job: JobFile) -> None:
         raise ConfigError(
             "data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section"
         )
-    if job.nodes.select.names and job.nodes.count is not None and job.nodes.count > len(job.nodes.select.names):
-        raise ConfigError(
-            f"nodes.count: {job.nodes.count} nodes wanted, but nodes.select.names lists {len(job.nodes.select.names)}"
-        )
-    if job.nodes.select.names and job.nodes.select.labels:
+    names, count = job.nodes.select.names, job.nodes.count
+    if names and count is not None and count > len(names):
+        raise ConfigError(f"nodes.count: {count} nodes wanted, but nodes.select.names lists {len(names)}")
+    if names and job.nodes.select.labels:
         raise ConfigError("nodes.select.labels: the nodes are named already; select them either by name or by label")
-    if len(set(job.nodes.select.names)) != len(job.nodes.select.names):
+    if len(set(names)) != len(names):
         raise ConfigError("nodes.select.names: a node is listed twice")
 
 
@@ -213,7 +212,7 @@ def check_model_source(job: JobFile) -> None:
     needs_trained_model = method.serves or method.registered
     if needs_trained_model == ("registry" in job.model):
         return
-    if "registry" in job.model:
+    if not needs_trained_model:
         raise ConfigError(
             f"model.registry: method {method.name} trains a new model; "
             "set `model: {name: …}`, see `fogctl architectures`"

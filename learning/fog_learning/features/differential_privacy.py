@@ -60,17 +60,17 @@ def _has_invalid_class_list(job: JobFile) -> bool:
     assert job.privacy.dp
     classes = job.privacy.dp.classes
     names = {str(name).strip() for name in classes} - {""}
-    if not classes:
-        return False
-    has_empty_or_repeated_name = len(names) != len(classes)
-    return has_empty_or_repeated_name or len(classes) != job.model.get("classes", len(names))
+    return bool(classes) and not len(classes) == len(names) == job.model.get("classes", len(names))
 
 
 def _unsupported_metric_errors(job: JobFile) -> dict[str, str]:
     metrics = job.learner.resolved_metrics if job.learner and job.evaluates_privately else {}
     # A metric with a `formula` is computed from counts that the nodes would have to release.
-    unsupported_names = [name for name, metric in metrics.items() if name != "accuracy" or metric.formula]
-    return {f"learner.metrics.{name}": f"{_ONLY_ACCURACY_REASON}; remove the metric" for name in unsupported_names}
+    return {
+        f"learner.metrics.{name}": f"{_ONLY_ACCURACY_REASON}; remove the metric"
+        for name, metric in metrics.items()
+        if name != "accuracy" or metric.formula
+    }
 
 
 def _names_other_rule_than_mean(job: JobFile) -> bool:

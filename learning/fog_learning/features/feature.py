@@ -119,12 +119,13 @@ class Feature(Struct, frozen=True):
 
     def errors(self, job: JobFile, conflicts: Iterable[Conflict]) -> list[ConfigError]:
         """Return an error for each of these conflicts that the job has."""
-        errors = []
-        for conflict in conflicts:
-            template = conflict.error_template or self.error_template
-            for key, reason in conflict.violations(job).items():
-                errors.append(ConfigError(template.format(key=key, feature=self.key, reason=reason)))
-        return errors
+        return [
+            ConfigError(
+                (conflict.error_template or self.error_template).format(key=key, feature=self.key, reason=reason)
+            )
+            for conflict in conflicts
+            for key, reason in conflict.violations(job).items()
+        ]
 
 
 ValidationStep = tuple[Feature | Check, ...]
@@ -152,9 +153,9 @@ def run_validation_step(job: JobFile, step: ValidationStep) -> JobFile:
 
 
 def _errors_of_group(job: JobFile, step: ValidationStep, error_group: str) -> list[ConfigError]:
-    features = [
-        feature
+    return [
+        error
         for feature in step
         if isinstance(feature, Feature) and feature.error_group == error_group and feature.is_requested(job)
+        for error in feature.errors(job, feature.conflicts)
     ]
-    return [error for feature in features for error in feature.errors(job, feature.conflicts)]

@@ -145,9 +145,7 @@ def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | No
     else:
         modules.discard(ROW_MOVEMENT_MODULE)
     restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)]
-    if not restrictions:
-        restrictions = [UNSUPPORTED_BY_DEFAULT]
-    return next((reason for keys, reason in restrictions if key in keys), None)
+    return next((reason for keys, reason in restrictions or [UNSUPPORTED_BY_DEFAULT] if key in keys), None)
 
 
 def _check_schedule(job: JobFile) -> None:

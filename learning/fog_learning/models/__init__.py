@@ -135,9 +135,10 @@ def resolve_model(
     entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
     shape = declared_shape or input_shape
     outputs = declared_classes or classes
-    if entry is not None and traits_of(model.get("name")).finds_anomalies:
+    traits = traits_of(model.get("name"))
+    if entry is not None and traits.finds_anomalies:
         outputs = 1  # a placeholder, because such a model needs no classes
-    if entry is not None and traits_of(model.get("name")).learns_machines:
+    if entry is not None and traits.learns_machines:
         shape = shape or entry.example_shape  # it serves only for estimates
     if entry is not None and is_pretrained(model):
         if outputs is None:
@@ -214,7 +215,7 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
 
     For a custom module, the entry is None and the parameters are its `arguments`. The last two are None if not set.
     """
-    remaining_keys = dict(model)
+    remaining_keys = {key: value for key, value in model.items() if key not in EXIT_KEYS}
     classes = remaining_keys.pop("classes", None)
     input_shape = remaining_keys.pop("input_shape", None)
     weights = remaining_keys.pop("weights", None)
@@ -243,7 +244,6 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
             "model.exits: only built-in models can have side heads; "
             "remove the key, or choose one of `fogctl architectures`"
         )
-    remaining_keys = {key: value for key, value in remaining_keys.items() if key not in EXIT_KEYS}
     if "import" in remaining_keys or "module" in remaining_keys:
         kind = "import" if "import" in remaining_keys else "module"
         factory = remaining_keys.pop(kind)

@@ -22,7 +22,17 @@ from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 Shape = tuple[int, ...]
 
 
-class Linear(Struct, frozen=True, tag="linear"):
+class _Layer(Struct, frozen=True):
+    """The defaults of a layer: it has no parameters, and its work does not count."""
+
+    def parameters(self, shape: Shape) -> dict[str, Shape]:
+        return {}
+
+    def flops(self, shape: Shape) -> int:
+        return 0
+
+
+class Linear(_Layer, frozen=True, tag="linear"):
     name: str
     features: int
     init: str = "fan_in"
@@ -42,7 +52,7 @@ class Linear(Struct, frozen=True, tag="linear"):
         return 2 * shape[0] * self.features
 
 
-class Conv(Struct, frozen=True, tag="conv"):
+class Conv(_Layer, frozen=True, tag="conv"):
     """Convolution over the length of a signal, or with a square kernel over an image."""
 
     name: str
@@ -64,7 +74,7 @@ class Conv(Struct, frozen=True, tag="conv"):
         return 2 * shape[0] * self.kernel ** (len(shape) - 1) * prod(self.output(shape))
 
 
-class MaxPool(Struct, frozen=True, tag="max_pool"):
+class MaxPool(_Layer, frozen=True, tag="max_pool"):
     name: str
     kernel: int
 
@@ -74,14 +84,8 @@ class MaxPool(Struct, frozen=True, tag="max_pool"):
             *_window_output_shape(shape, self.kernel, self.kernel, 0, f"{self.kernel}x{self.kernel} pooling"),
         )
 
-    def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {}
 
-    def flops(self, shape: Shape) -> int:
-        return 0
-
-
-class GroupNorm(Struct, frozen=True, tag="group_norm"):
+class GroupNorm(_Layer, frozen=True, tag="group_norm"):
     """Group normalisation. Unlike BatchNorm it works per example, so averaging and splitting batches stay exact."""
 
     name: str
@@ -95,37 +99,22 @@ class GroupNorm(Struct, frozen=True, tag="group_norm"):
     def parameters(self, shape: Shape) -> dict[str, Shape]:
         return {"weight": (shape[0],), "bias": (shape[0],)}
 
-    def flops(self, shape: Shape) -> int:
-        return 0
 
-
-class Relu(Struct, frozen=True, tag="relu"):
+class Relu(_Layer, frozen=True, tag="relu"):
     name: str = "relu"
 
     def output(self, shape: Shape) -> Shape:
         return shape
 
-    def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {}
 
-    def flops(self, shape: Shape) -> int:
-        return 0
-
-
-class Flatten(Struct, frozen=True, tag="flatten"):
+class Flatten(_Layer, frozen=True, tag="flatten"):
     name: str = "flatten"
 
     def output(self, shape: Shape) -> Shape:
         return (prod(shape),)
 
-    def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {}
 
-    def flops(self, shape: Shape) -> int:
-        return 0
-
-
-class Spectral(Struct, frozen=True, tag="spectral"):
+class Spectral(_Layer, frozen=True, tag="spectral"):
     """Fixed features of a signal, as `spectral.py` defines them."""
 
     name: str = "spectral"
@@ -138,14 +127,11 @@ class Spectral(Struct, frozen=True, tag="spectral"):
             )
         return (spectral_width(*shape),)
 
-    def parameters(self, shape: Shape) -> dict[str, Shape]:
-        return {}
-
     def flops(self, shape: Shape) -> int:
         return 5 * prod(shape) * shape[1].bit_length()  # those of a fast Fourier transform
 
 
-class NearestCentre(Struct, frozen=True, tag="nearest_centre"):
+class NearestCentre(_Layer, frozen=True, tag="nearest_centre"):
     """The mean squared difference to the nearest centre, for a flat input or for each position of an image."""
 
     name: str
@@ -161,7 +147,7 @@ class NearestCentre(Struct, frozen=True, tag="nearest_centre"):
         return 2 * self.centres * prod(shape)
 
 
-class BoxHead(Struct, frozen=True, tag="box_head"):
+class BoxHead(_Layer, frozen=True, tag="box_head"):
     """The head of a detector, as `detector.py` describes it. It gives a box and the class scores for each cell."""
 
     name: str
@@ -212,13 +198,11 @@ def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, l
         if shape[1] + 2 * padding < kernel:
             description_1d = layer_description.replace(f"{kernel}x{kernel}", f"{kernel}-wide")
             raise ConfigError(f"{description_1d} does not fit into a signal of length {shape[1]}")
-        return ((shape[1] + 2 * padding - kernel) // stride + 1,)
-    if len(shape) != 3:
+    elif len(shape) != 3:
         raise ConfigError(
             f"{layer_description} needs images (channels, height, width) or signals (channels, "
             f"length), not shape {shape}"
         )
-    _, height, width = shape
-    if min(height, width) + 2 * padding < kernel:
-        raise ConfigError(f"{layer_description} does not fit into {height}x{width} pixels")
-    return (height + 2 * padding - kernel) // stride + 1, (width + 2 * padding - kernel) // stride + 1
+    elif min(shape[1:]) + 2 * padding < kernel:
+        raise ConfigError(f"{layer_description} does not fit into {shape[1]}x{shape[2]} pixels")
+    return tuple((size + 2 * padding - kernel) // stride + 1 for size in shape[1:])

@@ -106,12 +106,12 @@ class JointSpec(Struct, frozen=True):
         Raises:
             ConfigError: The module has different blocks for different shapes.
         """
-        spec_by_shape = {}
-        for shape in dict.fromkeys(branch.input_shape for branch in self.branches if branch.factory):
-            if shape == self.full_model.input_shape:
-                spec_by_shape[shape] = self.full_model
-            else:
-                spec_by_shape[shape] = outline(replace(self.full_model, input_shape=shape))
+        spec_by_shape = {
+            shape: self.full_model
+            if shape == self.full_model.input_shape
+            else outline(replace(self.full_model, input_shape=shape))
+            for shape in dict.fromkeys(branch.input_shape for branch in self.branches if branch.factory)
+        }
         mismatches = (spec for spec in spec_by_shape.values() if spec.block_names != self.full_model.block_names)
         if mismatch := next(mismatches, None):
             raise ConfigError(
@@ -119,13 +119,12 @@ class JointSpec(Struct, frozen=True):
                 f"of shape {mismatch.input_shape}, and {', '.join(self.full_model.block_names)} for "
                 f"{self.full_model.input_shape}; it needs the same blocks for all sources"
             )
-        branches = []
-        for branch in self.branches:
-            if branch.factory:
-                measured_blocks = spec_by_shape[branch.input_shape].told[: self.first_shared_block]
-                branches.append(replace(branch, told=measured_blocks))
-            else:
-                branches.append(branch)
+        branches = (
+            replace(branch, told=spec_by_shape[branch.input_shape].told[: self.first_shared_block])
+            if branch.factory
+            else branch
+            for branch in self.branches
+        )
         return replace(self, branches=tuple(branches))
 
     @property
@@ -150,13 +149,10 @@ class JointSpec(Struct, frozen=True):
         if measured_blocks and not self.junction:
             # Concatenation widens the first shared layer. Estimate its block as if it were only that layer.
             factor = shape[0] / self.full_model.shape_before(self.first_shared_block)[0]
+            first, *rest = measured_blocks
             measured_blocks = (
-                replace(
-                    measured_blocks[0],
-                    parameters=round(measured_blocks[0].parameters * factor),
-                    flops=round(measured_blocks[0].flops * factor),
-                ),
-                *measured_blocks[1:],
+                replace(first, parameters=round(first.parameters * factor), flops=round(first.flops * factor)),
+                *rest,
             )
         return replace(
             self.full_model,
@@ -172,13 +168,12 @@ class JointSpec(Struct, frozen=True):
         pass features through, so these must have the size of the shared blocks' input.
         """
         size = prod(self.shared.input_shape)
-        widths = list(map(prod, self.feature_shapes))
-        mismatched_slot = next((slot for slot, width in enumerate(widths) if width != size), None)
-        if init in ("average", "first") and mismatched_slot is not None:
-            raise ConfigError(
-                f"method.junction.init: {init} needs features of {size} values from each source, "
-                f"slot {mismatched_slot} has {widths[mismatched_slot]}; use random"
-            )
+        for slot, width in enumerate(map(prod, self.feature_shapes)):
+            if init in ("average", "first") and width != size:
+                raise ConfigError(
+                    f"method.junction.init: {init} needs features of {size} values from each source, "
+                    f"slot {slot} has {width}; use random"
+                )
 
     def parameter_shapes(self) -> dict[str, Shape]:
         """Return the parameter shapes by their names in the job's result.

@@ -30,12 +30,14 @@ class MlpParameters(Struct, frozen=True, forbid_unknown_fields=True):
         _check_positive("model.hidden", *self.hidden)
 
 
+def _hidden_blocks(prefix: str, widths: tuple[int, ...]) -> list[Block]:
+    return [Block(f"{prefix}{i}", (Linear("linear", units), Relu())) for i, units in enumerate(widths, 1)]
+
+
 def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     """Describe a fully connected model, with the blocks fc1 .. fcN (linear and ReLU) and head."""
-    blocks = [Block(f"fc{i}", (Linear("linear", width), Relu())) for i, width in enumerate(parameters.hidden, 1)]
-    blocks.append(Block("head", (Linear("linear", classes),)))
-    blocks[0] = Block(blocks[0].name, (Flatten(), *blocks[0].layers))
-    return ModelSpec("mlp", input_shape, classes, tuple(blocks))
+    first, *rest = *_hidden_blocks("fc", parameters.hidden), Block("head", (Linear("linear", classes),))
+    return ModelSpec("mlp", input_shape, classes, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
 class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
@@ -66,14 +68,14 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
             f"model.bottleneck must be less than the {values} values of an example, "
             f"or the model can copy anomalies too; got {width}"
         )
-
-    def hidden_blocks(prefix: str, widths: tuple[int, ...]) -> list[Block]:
-        return [Block(f"{prefix}{i}", (Linear("linear", units), Relu())) for i, units in enumerate(widths, 1)]
-
-    encoder = hidden_blocks("enc", parameters.hidden)
-    decoder = hidden_blocks("dec", parameters.hidden[::-1])
-    blocks = [*encoder, Block("code", (Linear("linear", width),)), *decoder, Block("head", (Linear("linear", values),))]
-    first, *rest = blocks
+    encoder = _hidden_blocks("enc", parameters.hidden)
+    decoder = _hidden_blocks("dec", parameters.hidden[::-1])
+    first, *rest = (
+        *encoder,
+        Block("code", (Linear("linear", width),)),
+        *decoder,
+        Block("head", (Linear("linear", values),)),
+    )
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 

@@ -151,7 +151,6 @@ class PrivacyGuard:
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """Run an op with the secrets, the noise and the ledger entries that it needs."""
-        job = self._job
         dp = self._job.privacy.dp
         # The secrets are the node's keys and its source of private randomness. An op declares whether it needs them.
         if self._method.op(op).secrets:
@@ -166,10 +165,8 @@ class PrivacyGuard:
         elif dp and op == "evaluate_local":
             return {}, self._evaluate(dp, task, inputs, params)
         elif dp and dp.unit == "node" and op == "combine":  # the server's aggregation of a round's updates
-            if job.participation is None:
-                expected_updates = self._slot_count
-            else:
-                expected_updates = job.participation.sample_size(self._slot_count)
+            sampling = self._job.participation
+            expected_updates = self._slot_count if sampling is None else sampling.sample_size(self._slot_count)
             sigma = self._training_entry(dp, slot=0, round_number=0).sigma
             draw_noise = SecretStream(self._secrets.random_bytes(32)).normal
             inputs = {**inputs, "rule": PrivateMean(dp.clip, sigma, expected_updates, draw_noise)}

@@ -155,7 +155,8 @@ class ServerStrategy(Struct):
             slots: The numbers (slots) of the nodes whose updates are in the mean, in the order of the updates.
         """
         individual_updates = []
-        if _keeps_each_update(mean_op):
+        # The rule `each` gives the plain mean, but also keeps the single updates.
+        if mean_op.op == "combine" and mean_op.numbers["rule"] == "each":
             update_count = int(mean_op.numbers["updates"])
             individual_updates = [
                 (mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(update_count)
@@ -194,8 +195,9 @@ class ServerStrategy(Struct):
                 "beta1": settings.beta1,
                 "beta2": settings.beta2,
                 "eps": settings.eps,
+                "round": round_number,
             }
-            return RunOp("server_opt", refs, tag, {**params, "round": round_number})
+            return RunOp("server_opt", refs, tag, params)
         params = {
             "round": round_number,
             "count": count,
@@ -219,11 +221,6 @@ class ServerStrategy(Struct):
         can start again from zero. A user's state cannot, so it stays.
         """
         return self if self.optimizer is None else ServerStrategy(self.optimizer)
-
-
-def _keeps_each_update(mean: RunOp) -> bool:
-    """Whether the op uses the rule `each`, which gives the plain mean but also keeps the single updates."""
-    return mean.op == "combine" and mean.numbers["rule"] == "each"
 
 
 def accept_update_op(
@@ -272,8 +269,9 @@ def merge_updates_op(
         "byzantine": aggregation.byzantine or 0,
         "clip": aggregation.clip or 0.0,
         "without": excluded_blocks,
+        "updates": len(updates),
+        **{f"n{i}": n for i, (_, n) in enumerate(updates)},
     }
-    params |= {"updates": len(updates), **{f"n{i}": n for i, (_, n) in enumerate(updates)}}
     update_refs = {f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}
     return RunOp("combine", {"like": reference_weights, **update_refs}, tag, params, dict(into))
 

@@ -115,9 +115,9 @@ def build_sidecar(
 ) -> Arrays:
     """Return the sidecar of these weights for a round. With `always_send_config`, even an empty config is included."""
     extras = strategy.extras(weights, state)
-    non_finite_name = next((name for name, array in extras.items() if not is_finite(array)), None)
-    if non_finite_name:
-        raise OpError(f"the strategy's extras returned NaN or infinity in {non_finite_name[:80]!r}")
+    for name, array in extras.items():
+        if not is_finite(array):
+            raise OpError(f"the strategy's extras returned NaN or infinity in {name[:80]!r}")
     sidecar = _to_sidecar_names(extras)
     config = strategy.configure(round_number, state)
     if config or always_send_config:
@@ -140,6 +140,13 @@ def build_sidecar(
 def model_of(value: Mapping[str, Array]) -> Arrays:
     """Return the model's own tensors, without the sidecar."""
     return Arrays({name: array for name, array in value.items() if not name.startswith(SIDECAR_PREFIX)})
+
+
+def without_sidecar(content: Any) -> bytearray | memoryview | None:
+    """Return encoded weights without their sidecar, or None if they have none."""
+    weights = Arrays.decode(content)
+    model = model_of(weights)
+    return None if len(model) == len(weights) else model.encode()
 
 
 def extras_of(value: Mapping[str, Array]) -> Arrays:

@@ -265,11 +265,9 @@ def _divide(total: Array, divisor: float, result: Array, use_grid: bool) -> bool
 
 def require_same_shapes(left: dict[str, Array], right: dict[str, Array]) -> None:
     """Raise OpError unless both models have the same tensor names and shapes."""
-    missing = [name for name in left if name not in right and name != EXAMPLE_COUNT_KEY]
-    if not missing:
-        missing = [name for name in right if name not in left and name != EXAMPLE_COUNT_KEY]
-    if missing:
-        raise OpError(f"the two models differ: only one of them has {missing[0]!r}")
+    for name in (*left, *right):
+        if name != EXAMPLE_COUNT_KEY and not (name in left and name in right):
+            raise OpError(f"the two models differ: only one of them has {name!r}")
     for name, tensor in left.items():
         if name != EXAMPLE_COUNT_KEY and tensor.shape != right[name].shape:
             raise OpError(

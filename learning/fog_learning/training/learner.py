@@ -283,9 +283,9 @@ def declarations_digest(learner: Learner) -> str:
     These optional attributes describe the model's inputs and outputs for its export to ONNX.
     """
     # Read __dict__ directly, because a property might load data.
-    values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]
-    declared = [*map(_as_declaration, values)]
-    if boxes := boxes_declaration(getattr(learner, "__dict__", {}).get("boxes")):
+    attributes = getattr(learner, "__dict__", {})
+    declared = [_as_declaration(attributes.get(key)) for key in ("classes", "features", "image", "sound")]
+    if boxes := boxes_declaration(attributes.get("boxes")):
         declared.append(boxes)
     return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
 

@@ -312,10 +312,8 @@ def steps_of_round(
 
     `source` replaces the node's rows when other nodes share theirs with it.
     """
-    train = backend.job.train
-    if train.local_epochs is UNSET:
-        count = local_steps
-    else:
+    train, count = backend.job.train, local_steps
+    if train.local_epochs is not UNSET:
         count = train.steps_for(len((source or backend.rows).train(slot)), local_steps)
     return range((round_number - 1) * count, round_number * count)
 
@@ -393,16 +391,14 @@ def train_round(
             batches = repeat((torch.empty(0), torch.empty(0)), len(steps))
         else:
             batches = seeded_batches(backend, slot, steps, source)
-        step_lrs = learning_rates(backend, steps, lr, rounds)
-        gradient_fn = gradient_fn or make_gradient_fn(backend, module, criterion=criterion)
         loss = run_optimizer_steps(
             backend,
             module,
             batches,
-            step_lrs,
+            learning_rates(backend, steps, lr, rounds),
             prox_mu=prox_mu,
             correction=correction,
-            gradient_fn=gradient_fn,
+            gradient_fn=gradient_fn or make_gradient_fn(backend, module, criterion=criterion),
             on_first_loss=on_first_loss,
         )
     return backend.models.weights_of(module, packed), loss
@@ -522,12 +518,11 @@ def run_optimizer_steps(
     named_parameters = backend.models.tensors(module).trainable.items()
     gradient_fn = gradient_fn or make_gradient_fn(backend, module)
     parameters = [parameter for _, parameter in named_parameters]
-    center_tensors = []
-    if prox_mu:
-        center_tensors = [
-            prox_center[name].to(backend.device) if prox_center else parameter.detach().clone()
-            for name, parameter in named_parameters
-        ]
+    center_tensors = [
+        prox_center[name].to(backend.device) if prox_center else parameter.detach().clone()
+        for name, parameter in named_parameters
+        if prox_mu
+    ]
     state = Weights() if optimizer_state is None else optimizer_state
     previous_steps = 0 if optimizer_state is None else int(optimizer_state[STEP_COUNT_KEY])
     step_count = 0

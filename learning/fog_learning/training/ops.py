@@ -99,8 +99,6 @@ def train(
     shared_block_names = parse_block_names(params.get("layers"))
     excluded_blocks = parse_block_names(params.get("without"))
     lr = float(params.get("lr", backend.job.train.lr))
-    prox_mu = float(params.get("prox_mu", 0.0))
-    own_then_weights = (inputs.get("own"), inputs["weights"])
     if (mechanism := inputs.get("mechanism")) is not None:
         from fog_learning.training.private_loop import make_private_gradient_fn
 
@@ -112,10 +110,10 @@ def train(
     weights, loss = train_round(
         backend,
         slot,
-        own_then_weights,
+        (inputs.get("own"), inputs["weights"]),
         steps,
         lr=lr,
-        prox_mu=prox_mu,
+        prox_mu=float(params.get("prox_mu", 0.0)),
         correction=inputs.get("correction"),
         source=rows_with_shared,
         gradient_fn=gradient_fn,
@@ -199,11 +197,11 @@ def track(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
         {name: tensor for name, tensor in consensus_weights.items() if not name.startswith(TRACKING_PREFIX)},
         frozen=True,  # read-only, because the tensors belong to the input
     )
-    names = [name.removeprefix(TRACKING_PREFIX) for name in consensus_weights if name.startswith(TRACKING_PREFIX)]
     # The corrections of all nodes should add up to 0. In float64, rounding errors do not pile up over the rounds.
     correction_delta = {
-        name: (consensus_weights[TRACKING_PREFIX + name].double() / gain - trained[TRACKING_PREFIX + name].double())
-        for name in names
+        name.removeprefix(TRACKING_PREFIX): tensor.double() / gain - trained[name].double()
+        for name, tensor in consensus_weights.items()
+        if name.startswith(TRACKING_PREFIX)
     }
     correction = Weights(
         {name: delta + old_correction[name] if old_correction else delta for name, delta in correction_delta.items()}

@@ -145,8 +145,7 @@ def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
     if module not in _layer_cache:
         layers = _layer_cache[module] = _flatten_layers(module, "")
         for index in range(len(layers) - 1):
-            layer, _ = layers[index]
-            next_layer, _ = layers[index + 1]
+            (layer, _), (next_layer, _) = layers[index : index + 2]
             if isinstance(layer, nn.ReLU) and isinstance(next_layer, nn.MaxPool2d):
                 layers[index], layers[index + 1] = layers[index + 1], layers[index]
     return _layer_cache[module]
@@ -334,7 +333,7 @@ def apply_optimiser_step(
     optimizer_step(weights.items(), trained_gradients, opt, train, train.lr, step_number)
     for name in statistics & weights.keys() & gradients.keys():
         weights[name].copy_(gradients[name])
-    opt[STEP_COUNT_KEY] += 1 if count_step else 0
+    opt[STEP_COUNT_KEY] += int(count_step)
     return weights, opt
 
 

@@ -106,6 +106,10 @@ def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
     return math.fsum(weight * value for weight, value in valid_pairs) / math.fsum(weight for weight, _ in valid_pairs)
 
 
+def _has_examples(partial_result: Metrics) -> bool:
+    return is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES)
+
+
 def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's partial result is well formed. A hostile node may send anything."""
     return _checked_box_histograms(partial_result) is not None
@@ -123,7 +127,7 @@ def _has_valid_numbers(partial_result: Metrics) -> bool:
         return is_valid_noisy_result(partial_result)
     if not is_number_in_range(partial_result.get("accuracy", 0.0), 0.0, 1.0):
         return False
-    if not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
+    if not _has_examples(partial_result):
         return False
     if not is_histogram_consistent(partial_result, partial_result[EXAMPLES]):
         return False
@@ -151,14 +155,9 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
         name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
     }
     # The default count lets a result without `examples` pass.
-    if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(
-        map(is_number_in_range, known_values.values())
-    ):
-        return (
-            known_values | valid_baselines(partial_result) | pool_answer_counts([partial_result])
-            if known_values
-            else {}
-        )
+    is_valid = _is_valid_partial_result({EXAMPLES: 1.0, **known_values})
+    if known_values and is_valid and all(map(is_number_in_range, known_values.values())):
+        return known_values | valid_baselines(partial_result) | pool_answer_counts([partial_result])
     return {}
 
 
@@ -167,9 +166,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
     if is_noisy(partial_result):
         return partial_result if is_valid_noisy_result(partial_result) else {}
     class_counts = {name: value for name, value in extract_counts(partial_result).items() if "/" in name}
-    if not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES) or not are_counts_consistent(
-        class_counts
-    ):
+    if not _has_examples(partial_result) or not are_counts_consistent(class_counts):
         return {}
     if job_metrics.has_learner:
         scalar_metrics = {
@@ -231,9 +228,9 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     plausible = [pair for pair in checked if all(map(is_number_in_range, _without_optional(pair[0]).values()))]
     checked = plausible or checked
     valid_results = [result for result, _ in checked]
-    total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
+    examples = [result[EXAMPLES] for result in valid_results]
     total = {
-        name: _mean_by_examples(valid_results, [result[name] for result in valid_results], total_examples)
+        name: _mean_by_examples(examples, [result[name] for result in valid_results])
         for name in _means_and_examples(valid_results[0])
         if name != EXAMPLES
     }
@@ -241,12 +238,12 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     for name in [name for name in total if name.startswith(VARIANCE_PREFIX)]:
         mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
         squared_deviations = [(result[mean_name] - total[mean_name]) ** 2 for result in valid_results]
-        total[name] += _mean_by_examples(valid_results, squared_deviations, total_examples)
-    baselines = pool_baselines(valid_results, [result[EXAMPLES] for result in valid_results])
+        total[name] += _mean_by_examples(examples, squared_deviations)
+    baselines = pool_baselines(valid_results, examples)
     if box_histograms := add_histograms(boxes for _, boxes in checked):
         total |= pack_histograms(box_histograms)
     total |= pool_answer_counts(valid_results)
-    return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: total_examples}
+    return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: math.fsum(examples)}
 
 
 def _without_optional(partial_result: Metrics) -> Metrics:
@@ -289,9 +286,9 @@ def pool_into_subtotals(
     return [_sanitise_partial_result(_pool_by_name(group), job_metrics) for group in groups.values()]
 
 
-def _mean_by_examples(partial_results: list[Metrics], values: list[float], total_examples: float) -> float:
-    products = [partial_result[EXAMPLES] * value for partial_result, value in zip(partial_results, values, strict=True)]
-    return math.fsum(products) / total_examples if all(map(math.isfinite, products)) else math.nan
+def _mean_by_examples(examples: list[float], values: list[float]) -> float:
+    products = [count * value for count, value in zip(examples, values, strict=True)]
+    return math.fsum(products) / math.fsum(examples) if all(map(math.isfinite, products)) else math.nan
 
 
 def evaluation_metrics(partial_result: Metrics) -> Metrics:
@@ -337,7 +334,7 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
 def round_evaluation(partial_result: Metrics) -> Metrics:
     """Return what `RoundLog.record_evaluation` takes: the `evaluation_metrics`, and the counts for the model's report."""
     metrics = evaluation_metrics(partial_result)
-    if not metrics or not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
+    if not metrics or not _has_examples(partial_result):
         return metrics
     return metrics | {REPORT_EXAMPLES: partial_result[EXAMPLES]} | pool_answer_counts([partial_result])
 

@@ -113,11 +113,8 @@ class HubCheckpoint:
         return UNSET if provenance == Provenance() else provenance
 
     def _no_weights_error(self) -> ConfigError:
-        if self._repository:
-            has_pickle = any(self._remote_size(name) is not None for name in PICKLE_FILES)
-        else:
-            has_pickle = any(self.fetch_file(name) for name in PICKLE_FILES)
-        if has_pickle:
+        look_up = self._remote_size if self._repository else self.fetch_file
+        if any(look_up(name) is not None for name in PICKLE_FILES):
             return ConfigError(
                 f"{self._source} has its weights only as a pickle ({PICKLE_FILES[0]}), "
                 f"which can run code when it is opened; choose a model with {WEIGHTS_FILE}, or, "
@@ -156,7 +153,8 @@ class HubCheckpoint:
                 f"{self._source} is gated; accept its terms on the hub, and set HF_TOKEN to your token"
             ) from None
         except Exception as error:  # the hub's HTTP client has exception types of its own
-            if isinstance(error, errors.HFValidationError) or _http_status(error) in (401, 403, 404):
+            status = getattr(getattr(error, "response", None), "status_code", 0)
+            if isinstance(error, errors.HFValidationError) or status in (401, 403, 404):
                 if self._model_exists:  # a mirror may not say that only the file is missing
                     return None
                 raise ConfigError(
@@ -171,10 +169,6 @@ class HubCheckpoint:
                 f"{self._source} cannot be downloaded, because the hub at {constants.ENDPOINT} cannot be reached "
                 f"({type(error).__name__}); try again, or download it elsewhere and give its folder"
             ) from None
-
-
-def _http_status(error: Exception) -> int:
-    return getattr(getattr(error, "response", None), "status_code", 0)
 
 
 def _card_metadata(file: Path | None) -> dict[str, Any]:

@@ -250,6 +250,7 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         ConfigError: The architecture is not an image or text encoder that is built into transformers.
     """
     from transformers.models.auto import modeling_auto as known
+    from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
     model_type = str(config.get("model_type", ""))
     if model_type.startswith("timm") or "pretrained_cfg" in config:
@@ -263,30 +264,18 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         raise ConfigError("its weights are quantised; choose the original model")
     if model_type in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return True
-    main_input: str | None
+    main_input = ""
     if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES:
         main_input = "input_ids"
-    else:
-        main_input = _input_of_bare_model(model_type)
+    # A model that is composed of others might download them.
+    elif model_type in known.MODEL_MAPPING_NAMES and not CONFIG_MAPPING[model_type].sub_configs:
+        main_input = str(known.MODEL_MAPPING[CONFIG_MAPPING[model_type]].main_input_name)
     if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
         raise ConfigError(
             f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; "
             "choose another model"
         )
     return main_input == "pixel_values"
-
-
-def _input_of_bare_model(model_type: str) -> str | None:
-    """Return the name of the main input of an architecture that has no classifier.
-
-    Return None if it is unknown, or is composed of other models, which it might download.
-    """
-    from transformers.models.auto import modeling_auto as known
-    from transformers.models.auto.configuration_auto import CONFIG_MAPPING
-
-    if model_type not in known.MODEL_MAPPING_NAMES or CONFIG_MAPPING[model_type].sub_configs:
-        return None
-    return str(known.MODEL_MAPPING[CONFIG_MAPPING[model_type]].main_input_name)
 
 
 def safe_config(config: Mapping[str, Any]) -> Any:

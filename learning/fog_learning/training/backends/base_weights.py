@@ -77,12 +77,9 @@ def load_weights(
     candidates = candidate_paths(name, paths, env)
     file = next((path for path in candidates if path.is_file()), None)
     if file is None:
+        explanation = "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
         if candidates:
             explanation = f"not found: no file {', '.join(map(str, candidates))}"
-        else:
-            explanation = (
-                "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
-            )
         raise ConfigError(f"model.weights {name} {explanation}; put the same file on every node of the job")
     try:
         check_size(file, MAX_BLOB_BYTES)
@@ -118,11 +115,10 @@ def merge_stored_weights(
         ConfigError: The file is empty, has an unknown name or a wrong shape, holds a trainable value that is not
             finite, or is the full file of a different model.
     """
-    stored_arrays = stored.arrays
-    if not stored_arrays:
+    if not stored.arrays:
         raise ConfigError(f"model.weights {name} holds no tensor")
     merged = dict(state)
-    for key, tensor in stored_arrays.items():
+    for key, tensor in stored.arrays.items():
         if key not in state:
             others = f" (it has {', '.join(list(state)[:4])} …)" if state else ""
             raise ConfigError(f"model.weights {name} holds {key!r}, which model {model_name} does not have{others}")
@@ -134,7 +130,7 @@ def merge_stored_weights(
         merged[key] = tensor if tensor.dtype == state[key].dtype else cast_to(to_float64(tensor), state[key].dtype)
         if key not in untrained and not is_finite(merged[key]):
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
-    if stored.untrained is not None and (stored_arrays.keys() != state.keys() or stored.untrained != set(untrained)):
+    if stored.untrained is not None and (stored.arrays.keys() != state.keys() or stored.untrained != set(untrained)):
         raise ConfigError(
             f"model.weights {name} belongs to another version of model {model_name}; "
             "write it again with `fogctl architectures init`"

@@ -44,13 +44,7 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     # The shape of one example. A table's columns may be divided between two arrays, of numbers and of strings.
     shape = (sum(array.shape[1] for array in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
     # `raw_shape` is an example's shape as it is stored, before any encoding. A text is a single string.
-    expected_shape: tuple[int, ...]
-    if inputs.text:
-        expected_shape = ()
-    elif pretrained:
-        expected_shape = pretrained.raw_shape
-    else:
-        expected_shape = inputs.raw_shape
+    expected_shape = () if inputs.text else (pretrained or inputs).raw_shape
     if shape != expected_shape:
         raise DataError(
             public(
@@ -98,8 +92,8 @@ def _to_raw_rows(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Arr
     numeric_columns = []
     for column in columns:
         values = next(columns_by_is_word[column.kind == "word"])
-        word_indices = {word: index for index, word in enumerate(column.words)}
         if column.kind == "word":
+            word_indices = {word: index for index, word in enumerate(column.words)}
             values = np.array([word_indices.get(word, np.nan) for word in values])
         numeric_columns.append(values)
     return np.stack(numeric_columns, 1).astype(np.float64)

@@ -121,10 +121,10 @@ def evaluates_centrally_here(job: JobFile, slots: set[int], evaluates: bool | No
 
     If `evaluates` is None, a node without slots is taken to run the root.
     """
-    if method_of(job).rates_at_slots:  # there is no common model, so each slot evaluates its own
-        return job.evaluation.where == "central" and bool(slots)
     if job.evaluation.where != "central":
         return False
+    if method_of(job).rates_at_slots:  # there is no common model, so each slot evaluates its own
+        return bool(slots)
     if evaluates is not None:
         return evaluates
     return not slots and job.evaluation.by == "root"
@@ -155,17 +155,13 @@ def check_dataset(
     except DataError as error:
         if slots or not job.data.local:
             raise
-        hint = (
-            "this node needs it only to evaluate the model; set `evaluation: {where: "
-            "federated}` to leave that to the nodes with data"
-        )
+        hint = "set `evaluation: {where: federated}` to leave that to the nodes with data"
         if job.privacy.dp:
             where = "federated" if job.privacy.per_row_dp and job.loss == "cross_entropy" else "none"
-            hint = (
-                "this node needs it only to evaluate the model; "
-                f"give it rows that need no protection, or set `evaluation: {{where: {where}}}`"
-            )
-        raise DataError(wrap_problem("", problem_of(error), f"; {hint}")) from None
+            hint = f"give it rows that need no protection, or set `evaluation: {{where: {where}}}`"
+        raise DataError(
+            wrap_problem("", problem_of(error), f"; this node needs it only to evaluate the model; {hint}")
+        ) from None
     if job.privacy.dp and (leak_problem := _dp_leak_problem(job, dataset)):
         return [public(leak_problem)]
     if dataset.columns and (column_errors := column_problems(job, dataset, rows.examples())):
@@ -238,9 +234,8 @@ def check_dataset(
             findings.examples = replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
         has_fixed_scale = job.data.scale == "none" or isinstance(job.data.scale, FixedScale)
         if check_fixed_scale and has_fixed_scale and slots and not job.retrain:
-            precision_notes, overflow_problems = check_fixed_scale(dataset, slot)
+            precision_notes, problems = check_fixed_scale(dataset, slot)
             notes = (*precision_notes, *notes)
-            problems = overflow_problems
     if notes or dataset.origin != str(BUILT_IN_ORIGIN):
         findings.notes |= dict.fromkeys(slots or {-1}, notes)
     findings.classes = class_set(dataset, spec.classes)
@@ -321,10 +316,9 @@ def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> E
     The moments (means and variances) are removed if there are so few rows that they reveal individual ones. Moments and
     vocabularies are removed if no task trains on these rows, which is when `owns_data` is False.
     """
-    moments = examples.moments
     if data.local and not owns_data:
-        examples = with_vocabulary(examples, None)
-    if data.local and moments is not None and (not owns_data or moments.rows < data.min_rows):
+        return replace(with_vocabulary(examples, None), moments=None)
+    if data.local and examples.moments is not None and examples.moments.rows < data.min_rows:
         return replace(examples, moments=None)
     return examples
 

@@ -88,10 +88,12 @@ class FileRows(ABC, Generic[Rows]):
         self._roster_size = roster_size
         self._read_dataset = read_dataset
         self._holds_out_rows = holds_out_rows and job.evaluation.where == "federated" and not job.data.views
+        self._has_shared_views = bool(job.data.views) and not job.data.local  # all views are of one data set
         self._dataset: Dataset | None = None
         self._dataset_facts: _DatasetFacts | None = None
         self._example_summary: ExampleSummary | None = None
-        self._job_inputs: Inputs | None = None
+        self.job_inputs: Inputs | None = None
+        """The inputs on which the nodes have agreed, or None before the job begins."""
         self._columns: tuple[InputColumn, ...] = ()
         """The columns of the data set when it was last read."""
         self._partition: list[Index] | None = None
@@ -106,11 +108,6 @@ class FileRows(ABC, Generic[Rows]):
         self._rows: dict[tuple[str, int], Rows] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
         """For each slot whose rows have ids: the sorted ids of its training rows, and the matching row indices."""
-
-    @property
-    def job_inputs(self) -> Inputs | None:
-        """The inputs on which the nodes have agreed, or None before the job begins."""
-        return self._job_inputs
 
     def train(self, slot: int) -> Rows:
         return self._get_part("train", slot)
@@ -177,8 +174,8 @@ class FileRows(ABC, Generic[Rows]):
 
     def apply_inputs(self, inputs: Inputs) -> None:
         """Apply the job's agreed scale and column encoding to all rows."""
-        if inputs != self._job_inputs:
-            self._job_inputs = inputs
+        if inputs != self.job_inputs:
+            self.job_inputs = inputs
             self._rows = {
                 (part, slot): self._with_job_inputs(rows, slot)
                 for (part, slot), rows in self._rows.items()
@@ -195,11 +192,10 @@ class FileRows(ABC, Generic[Rows]):
             self._partition = None
             slots = ()
         retained_slots = {-1, *slots}
-        has_shared_views = bool(self._job.data.views) and not self._job.data.local  # all views are of one data set
         self._rows = {
             (part, slot): rows
             for (part, slot), rows in self._rows.items()
-            if slot in retained_slots or (has_shared_views and part == "held")
+            if slot in retained_slots or (self._has_shared_views and part == "held")
         }
         self._ids = {slot: ids for slot, ids in self._ids.items() if slot in retained_slots}
 
@@ -209,14 +205,12 @@ class FileRows(ABC, Generic[Rows]):
         data = self._job.data
         if slots and self._partition is None and not (data.local or data.views):
             self._partition = partition(dataset.train_y, max(1, self._roster_size), data.partition, self._job.seed)
-        has_shared_views = bool(data.views) and not data.local  # all views are of one data set
-        view_slots: Sequence[int]
-        if test and not self._view_shape_mismatch():
-            view_slots = range(len(data.views))
-        else:
-            view_slots = [slot for slot in slots if slot < len(data.views)]
+        keeps_test = test and not self._view_shape_mismatch()
+        view_slots = [slot for slot in range(len(data.views)) if keeps_test or slot in slots]
         test_x_by_slot = {
-            slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids) for slot in view_slots if has_shared_views
+            slot: self._rows_in_view(slot, dataset.test_x, dataset.test_ids)
+            for slot in view_slots
+            if self._has_shared_views
         }
         empty: Rows | None = None  # shared by all slots that have no held-out rows
         for slot in sorted(slots):
@@ -226,7 +220,7 @@ class FileRows(ABC, Generic[Rows]):
             # If this node keeps all rows anyway, refer to them lazily. Otherwise copy them, so the rest can be freed.
             if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):
                 x = lazy_if_large(x)
-            if has_shared_views:
+            if self._has_shared_views:
                 parts = {"train": (x, y), "held": (test_x_by_slot[slot], dataset.test_y)}
             elif self._evaluates_on_test_part(dataset):
                 parts = {"train": (x[train], y[train]), "held": (dataset.test_x, dataset.test_y)}
@@ -247,7 +241,7 @@ class FileRows(ABC, Generic[Rows]):
                 ids = dataset.ids[train]
                 order = np.argsort(ids)
                 self._ids[slot] = ids[order], order
-        if test and not self._view_shape_mismatch():
+        if keeps_test:
             x, y = dataset.test_x, dataset.test_y
             if data.views:
                 x, y = np.concatenate(list(test_x_by_slot.values())), np.concatenate([y] * len(test_x_by_slot))
@@ -320,22 +314,23 @@ class FileRows(ABC, Generic[Rows]):
         rows = np.arange(len(dataset.train_y)) if self._partition is None else self._partition[slot]
         if not self._holds_out_rows or self._evaluates_on_test_part(dataset):
             return rows, rows[:0]
+        share = self._job.evaluation.holdout
         if dataset.train_spans is not None:  # the examples are windows of time series
-            train, held_out = split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
+            train, held_out = split_slot_by_time(dataset, rows, share)
             if self._job.uses_all_local_rows and not len(held_out):
                 reason = "all windows overlap, so none can be held out; lower data.windows.length"
                 raise DataError(public(f"data set {dataset.name}: {reason}"))
             return train, held_out
         if self._job.uses_all_local_rows:
-            return split_for_evaluation(dataset, self._job.evaluation.holdout)
-        holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
+            return split_for_evaluation(dataset, share)
+        holdout_count = min(len(rows) - 1, max(1, round(share * len(rows))))
         # Under differential privacy, no row may influence which others are held out. The rows were therefore loaded
         # in the order of their hashes (`load_in_hash_order`), and the first ones are taken.
         if self._job.evaluates_privately and self._job.data.local:
             return rows[holdout_count:], rows[:holdout_count]
-        if (by_recording := split_by_recording(dataset, rows, self._job.evaluation.holdout)) is not None:
+        if (by_recording := split_by_recording(dataset, rows, share)) is not None:
             return by_recording
-        if not self._job.privacy.dp and (by_group := split_slot_by_group(dataset, rows, self._job.evaluation.holdout)):
+        if not self._job.privacy.dp and (by_group := split_slot_by_group(dataset, rows, share)):
             return by_group
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[holdout_count:]), np.sort(shuffled[:holdout_count])
@@ -349,27 +344,26 @@ class FileRows(ABC, Generic[Rows]):
                     "its files have changed"
                 )
             )
-        raw = x if self._columns and self._job_inputs is None else None
-        if self._columns:
-            if self._job_inputs is None:
-                x = dry_run_rows(self._columns, x)  # zeros in place of words, times and missing values
-            else:
-                x = encode_raw_rows(self._job_inputs.columns or (), self._columns, x, x.dtype)
+        raw = None
+        if self._columns and self.job_inputs is not None:
+            x = encode_raw_rows(self.job_inputs.columns or (), self._columns, x, x.dtype)
+        elif self._columns:
+            raw, x = x, dry_run_rows(self._columns, x)  # zeros in place of words, times and missing values
         examples = self._attach_scale(x, y, slot)
         examples.raw_rows = raw
         return examples
 
     def _has_expected_columns(self) -> bool:
         """Whether the local columns are of the kinds that the job expects. True until the job's inputs arrive."""
-        if self._job_inputs is None:
+        if self.job_inputs is None:
             return True
-        expected_kinds = [column.kind for column in self._job_inputs.columns or ()]
+        expected_kinds = [column.kind for column in self.job_inputs.columns or ()]
         return expected_kinds == [column.kind for column in self._columns]
 
     def _scales_in_use(self) -> tuple[Scale, Scale]:
         """Return the scales of the inputs and of a regression's targets."""
         # Until the job's inputs arrive, derive them from this node's summary alone.
-        job_inputs = self._job_inputs or derive_model_inputs(self._job.data, [replace(self.examples(), columns=UNSET)])
+        job_inputs = self.job_inputs or derive_model_inputs(self._job.data, [replace(self.examples(), columns=UNSET)])
         scale = Scale(job_inputs.shift, job_inputs.divide) if job_inputs.shift else local_scale(self.examples())
         if not job_inputs.target_shift:
             return scale, IDENTITY_SCALE

@@ -44,6 +44,7 @@ from fog_learning.strategies.custom import (
     initial_with_sidecar,
     model_of,
     sidecar_dtype,
+    without_sidecar,
 )
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.strategies.update_checks import is_finite, require_matching_tensors
@@ -191,11 +192,11 @@ class LearnerBackend(ArrayBackendDefaults):
                 initial_weights = self._check_initial_weights(self._model_tensors(inputs["first"]))
             else:
                 initial_weights = self.initial_arrays()
-            backend_copy._initial_weights = initial_weights
             if "strategy" in inputs:
-                backend_copy._initial_weights = initial_with_sidecar(
-                    inputs["strategy"], initial_weights, has_cluster_rounds=bool(params.get("repeated"))
+                initial_weights = initial_with_sidecar(
+                    inputs["strategy"], initial_weights, bool(params.get("repeated"))
                 )
+            backend_copy._initial_weights = initial_weights
             other_inputs = {name: value for name, value in inputs.items() if name != "first"}
             return run_numpy_op(backend_copy, op_spec, task, other_inputs, params)
         if op_spec.engine == "plain":  # numpy
@@ -241,11 +242,7 @@ class LearnerBackend(ArrayBackendDefaults):
 
     def complete(self, content: Any) -> bytearray | memoryview | None:
         """Return the job's encoded final weights without the sidecar, or None if they have no sidecar."""
-        if self.job.strategy is UNSET:
-            return None
-        weights = Arrays.decode(content)
-        model = model_of(weights)
-        return None if len(model) == len(weights) else model.encode()
+        return None if self.job.strategy is UNSET else without_sidecar(content)
 
     # -- PrivateBackend --------------------------------------------------------------------
 
@@ -317,16 +314,13 @@ class LearnerBackend(ArrayBackendDefaults):
         """
         job = self.job
         if self._process is None:
-            job_settings: dict[str, Any] = {
-                "seed": job.seed,
-                "rounds": job.train.rounds,
-                "device": job.nodes.device,
-                "threads": job.resources.threads,
-            }
             self._process = LearnerProcess(
                 self._learner_section,
                 **self._process_options,
-                **job_settings,
+                seed=job.seed,
+                rounds=job.train.rounds,
+                device=job.nodes.device,
+                threads=job.resources.threads,
                 secret_seeds=bool(job.privacy.secret_seeds),
             )
         reply = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
@@ -336,8 +330,7 @@ class LearnerBackend(ArrayBackendDefaults):
 
     def _warn(self, text: str, slot: int = 0) -> None:
         """Replace `warnings` instead of changing it, because the worker reads it on another thread."""
-        warning_count = sum(1 for slots in self.warnings.values() if slot in slots)
-        if warning_count < MAX_WARNINGS:
+        if sum(slot in slots for slots in self.warnings.values()) < MAX_WARNINGS:
             self.warnings = self.warnings | {text: {slot, *self.warnings.get(text, ())}}
 
     def _drop_undefined_metrics(self, metrics: Mapping[str, float], slot: int) -> dict[str, float]:
@@ -462,10 +455,11 @@ class LearnerBackend(ArrayBackendDefaults):
         try:
             require_matching_tensors(groups["weights"], model)
         except OpError as error:
-            if "NaN" in str(error):
-                hint = "the training has diverged"
-            else:
-                hint = "keep the names, shapes and dtypes of initial_weights"
+            hint = (
+                "the training has diverged"
+                if "NaN" in str(error)
+                else "keep the names, shapes and dtypes of initial_weights"
+            )
             if _has_grown(groups["weights"], model):
                 hint += f". {GROWING_MODELS_HINT}"
             raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
@@ -544,7 +538,7 @@ class LearnerBackend(ArrayBackendDefaults):
             if self.job.privacy.dp:
                 self.data_sets(slots[0])  # also those that only training asks for
             if self.job.evaluation.where == "federated":
-                self._dry_run_evaluation("evaluate_local", training_slots[0], central=False)
+                self._dry_run_evaluation(training_slots[0], central=False)
             self._reset_after_dry_run(training_slots)
         if self._evaluates:
             self._check_central_evaluation(has_no_data_slots=not slots)
@@ -576,17 +570,16 @@ class LearnerBackend(ArrayBackendDefaults):
             try:
                 self._build_and_describe(slot)
             except FogError:
-                if index > 0 or self._can_describe(slots[1:2]):
+                if index > 0 or (len(slots) > 1 and self._can_describe(slots[1])):
                     self.unfit_slot = slot
                 raise
 
-    def _can_describe(self, slots: Sequence[int]) -> bool:
+    def _can_describe(self, slot: int) -> bool:
         try:
-            for slot in slots:
-                self._build_and_describe(slot)
+            self._build_and_describe(slot)
         except FogError:
             return False
-        return bool(slots)
+        return True
 
     def _exclude_empty_slot(self, slot: int, all_slots_empty: bool) -> None:
         """Warn that the job trains without a slot that has no examples, or raise OpError if it cannot."""
@@ -611,8 +604,7 @@ class LearnerBackend(ArrayBackendDefaults):
         references = self._learner_section.weight_references
         if not references:
             return
-        reply, _ = self._call("opened_weights")
-        opened = {*self._opened_weight_names, *reply["names"]}
+        opened = {*self._opened_weight_names, *self._call("opened_weights")[0]["names"]}
         for reference in references:
             name = local_name(reference)
             if name in opened:
@@ -681,20 +673,17 @@ class LearnerBackend(ArrayBackendDefaults):
                 wrap_problem("", problem_of(error), f"; {EVALUATE_ELSEWHERE_HINT}" if has_no_data_slots else "")
             ) from None
         if self._dry_run:
-            self._dry_run_evaluation("evaluate", 0, central=True)
+            self._dry_run_evaluation(0, central=True)
 
-    def _dry_run_evaluation(self, op: str, slot: int, central: bool) -> None:
+    def _dry_run_evaluation(self, slot: int, central: bool) -> None:
         reply = self._evaluate(self.initial_arrays(), slot, central, DRY_RUN_TIMEOUT_S)
-        self.dry_run_seconds[op] = reply["seconds"]
+        self.dry_run_seconds["evaluate" if central else "evaluate_local"] = reply["seconds"]
         if "numbers" not in reply or self.job.evaluates_privately:
             return
-        if missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"])):
+        # A metric that is undefined for the initial weights still counts as returned.
+        metrics = {name: 0.0 if math.isnan(value) else value for name, value in reply["numbers"].items()}
+        if missing := missing_metrics(self.job, metrics):
             raise OpError(public("; ".join(missing)))
-
-
-def _nan_to_zero(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Replace NaN by 0, so that a metric that is undefined for the initial weights still counts as returned."""
-    return {name: 0.0 if math.isnan(value) else value for name, value in metrics.items()}
 
 
 def _has_grown(weights: Mapping[str, Any], start_weights: Arrays) -> bool:

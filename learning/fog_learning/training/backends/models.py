@@ -123,8 +123,7 @@ class Models:
         """
         if self._spec is None:
             raw_spec = model_spec(self._job, self._shape_of_slot, self._allow_models)
-            widened_spec = encoded_spec(self._job, raw_spec, self._widened_inputs)
-            self._spec = with_weight_files(widened_spec, self._weight_files)
+            self._spec = with_weight_files(encoded_spec(self._job, raw_spec, self._widened_inputs), self._weight_files)
         return self._spec
 
     def branch_spec(self, slot: int, first: int) -> ModelSpec:
@@ -359,9 +358,7 @@ class Models:
     def training_module(self) -> nn.Module:
         """Return the module of the full model, in training mode."""
         module = self.module()
-        if module.training and not self.spec.factory:
-            return module
-        return module.train()
+        return module if module.training and not self.spec.factory else module.train()
 
     def load(self, module: nn.Module, *weight_overlays: Mapping[str, Tensor] | None) -> None:
         """Copy weights into a module. Later mappings override earlier ones, and initial weights fill any gaps.

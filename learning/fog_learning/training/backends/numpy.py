@@ -114,8 +114,7 @@ class PlainBackend(ArrayBackendDefaults):
         """
         op_spec = self._method.op(op)
         if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
-            omits_frozen_base = self._frozen_base.omitted_names(self._job_inputs)
-            base = self._frozen_base if omits_frozen_base else NO_FROZEN_BASE
+            base = self._frozen_base if self._frozen_base.omitted_names(self._job_inputs) else NO_FROZEN_BASE
             # Training may have unfrozen some tensors of the base. `run_aligned` first gives all inputs the same ones.
             return run_aligned(self, base, op_spec, task, inputs, params)
         engine_name: Engine = "torch" if op_spec.engine == "plain" else op_spec.engine
@@ -142,9 +141,7 @@ class PlainBackend(ArrayBackendDefaults):
 
     @property
     def untrained_tensors(self) -> frozenset[str]:
-        if self._stored_weights is None:
-            return frozenset()
-        return self._stored_weights.untrained or frozenset()
+        return (self._stored_weights and self._stored_weights.untrained) or frozenset()
 
     @property
     def outputs(self) -> int:
@@ -225,18 +222,17 @@ class PlainBackend(ArrayBackendDefaults):
                     "install it, or name a file of `fogctl architectures init` in model.weights"
                 )
             ]
-        self.weights = "" if self._stored_weights is None else self._stored_weights.digest
-        if self._stored_weights is not None and self._stored_weights.frozen and may_have_frozen_base(self.job):
+        stored = self._stored_weights
+        self.weights = "" if stored is None else stored.digest
+        if stored is not None and stored.frozen and may_have_frozen_base(self.job):
             self._frozen_base = frozen_base(
-                self.job,
-                self._build_initial_weights(),
-                self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys(),
+                self.job, self._build_initial_weights(), stored.frozen & self.untrained_tensors & stored.arrays.keys()
             )
         # If no task of the method is `light` (able to run without torch), this worker only passes checkpoints on
         # to other nodes.
         if not any(role.light for role in self._method.roles):
             return []
-        if self._stored_weights is None:
+        if stored is None:
             shapes = self._spec.parameter_shapes()
         else:
             shapes = {name: array.shape for name, array in self._build_initial_weights().items()}

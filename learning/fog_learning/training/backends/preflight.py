@@ -149,8 +149,8 @@ def run_preflight(
     device: Device,
     slots: Iterable[int],
     evaluates: bool | None,
-    group_backends: Sequence[TensorBackend] = (),
-    runs_root: bool = True,
+    group_backends: Sequence[TensorBackend],
+    runs_root: bool,
 ) -> PreflightFindings:
     """Check the model and then the data. The first problem ends the checks, since later ones build on earlier ones.
 
@@ -164,6 +164,8 @@ def run_preflight(
     """
     findings = PreflightFindings()
     slots = set(slots)
+    evaluates_here = evaluates_centrally_here(backend.job, slots, evaluates)
+    needs_data = bool(slots) or evaluates_here
     holds_whole_model = not _method_cuts_model(backend) or (runs_root and not method_of(backend.job).rates_at_slots)
     model_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: [] if device.problem is None else [device.problem],
@@ -172,14 +174,18 @@ def run_preflight(
             backend,
             findings,
             has_no_data_slots=not slots,
-            needs_no_data=not (slots or evaluates_centrally_here(backend.job, slots, evaluates)),
+            needs_no_data=not needs_data,
             runs_root=runs_root,
         ),
         lambda: _check_weights(backend, findings, holds_whole_model),
         lambda: _check_model_for_dp(backend) if slots and backend.job.privacy.dp else [],
     )
     data_checks: tuple[Callable[[], list[str]], ...] = (
-        lambda: _check_data(backend, findings, slots, evaluates) if method_of(backend.job).reads_data else [],
+        lambda: (
+            _check_data(backend, findings, slots, evaluates_here)
+            if needs_data and method_of(backend.job).reads_data
+            else []
+        ),
         lambda: _check_training_step(backend, slots, holds_whole_model),
         lambda: _check_group_models(group_backends, slots),
     )
@@ -227,7 +233,11 @@ def _check_model(
     ):
         return problems
     if has_no_data_slots:
-        findings.blocks = _describe_as_one_block(module, spec.input_shape)
+        with suppress(Exception):  # whatever torch raises when it counts does not stop the job
+            block = measure_as_one_block(module, spec.input_shape)
+            findings.blocks = (
+                BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops),
+            )
     return _check_method(backend, list(module.state_dict()))
 
 
@@ -346,28 +356,24 @@ def _check_method(backend: TensorBackend, tensor_names: list[str]) -> list[str]:
 
 
 def _check_weights(backend: TensorBackend, findings: PreflightFindings, holds_whole_model: bool) -> list[str]:
+    models = backend.models
     if not holds_whole_model:
-        backend.models.initial_tensors(())  # this finds the file's digest
+        models.initial_tensors(())  # this finds the file's digest
     elif backend.job.model.get("weights"):
-        backend.models.initial_weights()
-    findings.frozen_base = backend.models.frozen_base
-    backend.models.release_initial_weights()
+        models.initial_weights()
+    findings.frozen_base = models.frozen_base
+    models.release_initial_weights()
     # A model with a frozen base is never split, so it is reported as a single block.
-    if findings.frozen_base.omittable_names:
+    if names := findings.frozen_base.omittable_names:
         findings.blocks = tuple(
-            replace(block, frozen_parameters=backend.models.count_parameters(findings.frozen_base.omittable_names))
-            for block in findings.blocks
+            replace(block, frozen_parameters=models.count_parameters(names)) for block in findings.blocks
         )
     return []
 
 
 def _check_data(
-    backend: TensorBackend, findings: PreflightFindings, slots: set[int], evaluates: bool | None
+    backend: TensorBackend, findings: PreflightFindings, slots: set[int], evaluates_here: bool
 ) -> list[str]:
-    evaluates_here = evaluates_centrally_here(backend.job, slots, evaluates)
-    if not slots and not evaluates_here:
-        return []
-
     def branch_shape(slot: int) -> Shape:
         return backend.models.branch_spec(slot, 1).input_shape  # the first block alone is enough to give it
 
@@ -424,12 +430,3 @@ def _check_training_step(backend: TensorBackend, slots: set[int], holds_whole_mo
         backend, min(slots, key=lambda slot: len(backend.rows.train(slot))), holds_whole_model
     )
     return [problem] if problem else []
-
-
-def _describe_as_one_block(module: nn.Module, input_shape: Shape) -> tuple[BlockReport, ...]:
-    """Measure a custom module. The result is empty if torch cannot measure it, which does not stop the job."""
-    try:
-        block = measure_as_one_block(module, input_shape)
-    except Exception:  # whatever torch raises when it counts
-        return ()
-    return (BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops),)

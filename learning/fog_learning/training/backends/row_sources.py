@@ -196,7 +196,7 @@ class TensorRows(FileRows[Examples]):
         """Caches (shift, divide, target_scale) by the rows' dtypes and ranks. Slots without views share them."""
 
     def apply_inputs(self, inputs: Inputs) -> None:
-        if inputs != self._job_inputs:
+        if inputs != self.job_inputs:
             self._scales = {}
         super().apply_inputs(inputs)
 

@@ -33,6 +33,7 @@ from fog_learning.strategies.custom import (
     extras_of,
     initial_with_sidecar,
     model_of,
+    without_sidecar,
 )
 from fog_learning.strategies.update_checks import require_matching_tensors
 from fog_learning.sums.base import GroupSums, SumsModel, read_all
@@ -67,10 +68,7 @@ class SumsBackend(NumpyModelBackend):
         return initial_with_sidecar(model, Arrays(model.initial_weights()), has_cluster_rounds=False)
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
-        """Return the job's encoded final weights without the sidecar, or None if they have no sidecar."""
-        weights = Arrays.decode(content)
-        model = model_of(weights)
-        return None if len(model) == len(weights) else model.encode()
+        return without_sidecar(content)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         outputs, metrics = super().run(op, task, inputs, params)

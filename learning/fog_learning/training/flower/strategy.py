@@ -86,10 +86,10 @@ def _children(holder: Any) -> Iterator[object]:
 
 def find_settings_strategy(strategy: Any) -> Any:
     """Return the strategy that has FedAvg's settings: this one, or the one that it wraps."""
-    strategies = (
-        candidate for candidate in reachable_objects(strategy) if isinstance(candidate, Strategy | LegacyStrategy)
-    )
-    return next((candidate for candidate in strategies if "fraction_evaluate" in vars(candidate)), strategy)
+    for candidate in reachable_objects(strategy):
+        if isinstance(candidate, Strategy | LegacyStrategy) and "fraction_evaluate" in vars(candidate):
+            return candidate
+    return strategy
 
 
 def proximal_config(settings: Any) -> dict[str, float]:
@@ -120,9 +120,9 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     custom = None
     if built_in is None:
         custom = f"strategy {type(strategy).__name__}"
-    elif methods := _overridden_methods(strategy, _AGGREGATING_METHODS):
-        custom = f"aggregation in {methods[0]}"
-    if built_in is not None:
+    else:
+        if methods := _overridden_methods(strategy, _AGGREGATING_METHODS):
+            custom = f"aggregation in {methods[0]}"
         ignored += _overridden_methods(strategy, _OTHER_METHODS)
     functions = {name: getattr(settings_strategy, name, None) for name in _METRIC_FUNCTIONS}
     ignored += [
@@ -132,13 +132,12 @@ def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
     ]
     if not getattr(settings_strategy, "accept_failures", True):
         ignored.append("accept_failures")
-    evaluates = getattr(settings_strategy, "evaluate_fn", None) is not None
     return {
         "strategy": built_in,
         "custom": custom,
         "ignored": ignored,
         "sampled": _sampled_fraction(settings_strategy, node_count),
-        "evaluates": evaluates,
+        "evaluates": getattr(settings_strategy, "evaluate_fn", None) is not None,
     }
 
 
@@ -169,10 +168,11 @@ def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
 
 def _overridden_methods(strategy: Any, methods: tuple[str, ...]) -> list[str]:
     """Return, as `Class.method`, the methods that the user has overridden in a class or on the instance."""
-    overridden = (
-        name for name in methods if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name))
-    )
-    return [f"{type(strategy).__name__}.{name}" for name in overridden]
+    return [
+        f"{type(strategy).__name__}.{name}"
+        for name in methods
+        if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name))
+    ]
 
 
 def _sampled_fraction(settings: Any, node_count: int) -> float:

@@ -341,11 +341,10 @@ class LearnerHost(UserCodeHost):
 
     def _count_examples(self, learner: Learner) -> int:
         if self._setup["flower"]:  # a Flower client has to train in order to count
-            return _require_count(
-                "num_examples",
-                self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"]),
-            )
-        return _require_count("num_examples", self._call_seeded("num_examples", learner.num_examples))
+            count = self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"])
+        else:
+            count = self._call_seeded("num_examples", learner.num_examples)
+        return _require_count("num_examples", count)
 
     def _get_learner(self, request: Mapping[str, Any]) -> Learner:
         key = (request["slot"], request["central"])
@@ -382,14 +381,13 @@ class LearnerHost(UserCodeHost):
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
-        path_settings = {**setup["places"], "weight_files": self._weight_files}
         context = Context(
             request["slot"],
             request["slots"],
             setup["seed"],
             _resolve_device(setup["device"]),
             request["central"],
-            **path_settings,
+            **setup["places"] | {"weight_files": self._weight_files},
         )
         self.current_activity = setup["reference"]
         learner = build_learner(factory, context, setup["arguments"])
@@ -465,15 +463,13 @@ def _time_limit(seconds: float) -> Iterator[None]:
 
 
 def _require_pair(method_name: str, returned: object, expected: str) -> tuple[Any, Any]:
-    if not isinstance(returned, tuple | list) or len(returned) != 2:
-        if isinstance(returned, tuple | list):
-            actual = f"{len(returned)} values"
-        elif returned is None:
-            actual = "None"
-        else:
-            actual = f"a {type(returned).__name__}"
-        raise InterfaceViolation(public(f"{method_name} returned {actual}; return {expected}"))
-    return returned[0], returned[1]
+    if not isinstance(returned, tuple | list):
+        actual = "None" if returned is None else f"a {type(returned).__name__}"
+    elif len(returned) != 2:
+        actual = f"{len(returned)} values"
+    else:
+        return returned[0], returned[1]
+    raise InterfaceViolation(public(f"{method_name} returned {actual}; return {expected}"))
 
 
 def _require_count(method_name: str, value: Any) -> int:
@@ -594,7 +590,7 @@ def _problem_texts(problem: Problem) -> list[str]:
 
 
 def _one_line(problem: Problem) -> Problem:
-    return Problem(*(" ".join(form.split())[:MAX_ERROR_CHARS] for form in (problem, problem.public, problem.unsealed)))
+    return Problem(*(" ".join(text.split())[:MAX_ERROR_CHARS] for text in _problem_texts(problem)))
 
 
 def _resource_usage() -> dict[str, float]:
@@ -631,8 +627,7 @@ def main(
             except _SeedWasPublic:
                 values, groups = {"seed_was_public": True}, {}
             except BaseException as error:
-                problem = _describe_error(error, code_host)
-                values, groups = {"error": _problem_texts(problem)}, {}
+                values, groups = {"error": _problem_texts(_describe_error(error, code_host))}, {}
             if os.getpid() != original_pid:  # the user's code has forked
                 break
             values["warnings"] = [*map(_problem_texts, take_warnings())]

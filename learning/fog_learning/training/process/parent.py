@@ -223,7 +223,7 @@ class UserCodeProcess:
             prompted_at = time.monotonic()
             line = terminal.read_command(heading + reply["debugger"])
             heading = ""
-            prompt_s = prompt_s + time.monotonic() - prompted_at
+            prompt_s += time.monotonic() - prompted_at
             pipe.send(child.socket, {"line": line}, {})
             child.wait_for_answer(math.inf)
             reply, arrays = pipe.receive(child.socket)
@@ -260,7 +260,7 @@ class UserCodeProcess:
             )
         location = self._user_code_location(stack)
         exit_code = child.process.returncode
-        call_text = f" in {call}" if call in _USER_METHOD_REQUESTS else ""
+        call_text = _call_text(call, {})
         if exit_code >= 0:
             cause = f"exited with code {exit_code}"
         else:
@@ -273,11 +273,7 @@ class UserCodeProcess:
         """Return the innermost line of the user's code in a faulthandler dump, which lists the main thread last."""
         frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
         user_frames = [(file, line) for file, line in frames if self._folder and is_user_file(file, self._folder)]
-        user_frames = user_frames or frames
-        if not user_frames:
-            return ""
-        file, line = user_frames[0]
-        return f" ({Path(file).name}:{line})"
+        return next((f" ({Path(file).name}:{line})" for file, line in user_frames or frames), "")
 
 
 class LearnerProcess(UserCodeProcess):
@@ -322,14 +318,11 @@ class LearnerProcess(UserCodeProcess):
             "weight_files": {name: _absolute_path(path) for name, path in (weights or {}).items()},
             "data_folder": _absolute_path(env.get("FOGLEARN_DATA", "")),
         }
-        code_settings = {
+        setup = {
             "reference": section.reference,
             "flower": bool(section.flower),
             "arguments": section.arguments,
             "config": section.config,
-        }
-        setup = {
-            **code_settings,
             "places": path_settings,
             "seed": seed,
             "rounds": rounds,
@@ -455,9 +448,7 @@ def _call_text(call: str, values: Mapping[str, Any]) -> str:
     elif "round" in values:
         details.append(f"round {values['round']}")
     text = f" in {call}" if call in _USER_METHOD_REQUESTS else ""
-    if details:
-        text += f" ({', '.join(details)})"
-    return text
+    return f"{text} ({', '.join(details)})" if details else text
 
 
 def _terminate_child(

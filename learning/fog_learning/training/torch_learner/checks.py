@@ -34,7 +34,7 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
         ConfigError: An optimiser trains a parameter that would be neither shared nor kept.
     """
     optimisers = [component for component in stateful if hasattr(component, "param_groups")]
-    optimised = {id(parameter): parameter for optimiser in optimisers for parameter in _parameters(optimiser)}
+    optimised = {id(parameter): parameter for optimiser in optimisers for parameter in optimised_parameters(optimiser)}
     modules = [component for component in (model, *stateful) if isinstance(component, nn.Module)]
     owned_ids = {id(parameter) for module in modules for parameter in module.parameters()}
     missing = [
@@ -66,7 +66,7 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
     return missing
 
 
-def _parameters(optimiser: Any) -> Iterable[Any]:
+def optimised_parameters(optimiser: Any) -> Iterable[Any]:
     return (parameter for group in optimiser.param_groups for parameter in group["params"])
 
 
@@ -75,15 +75,11 @@ def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
 
     16-bit parameters are skipped, because rounding can cancel their steps.
     """
-    parameters = (
-        (name, parameter)
-        for name, parameter in model.named_parameters()
-        if name in names and parameter.element_size() > 2
-    )
     return [
         name
-        for name, parameter in parameters
-        if parameter.grad is not None and not parameter.grad.is_sparse and bool(parameter.grad.any())
+        for name, parameter in model.named_parameters()
+        if name in names and parameter.element_size() > 2
+        if parameter.grad is not None and not parameter.grad.is_sparse and parameter.grad.any()
     ]
 
 
@@ -91,7 +87,9 @@ def trains_extras(stateful: Mapping[str, Any], model: nn.Module) -> bool:
     """Whether an optimiser trains parameters outside the model, which must be those of a module among the extras."""
     shared_ids = {*map(id, model.parameters())}
     optimisers = (component for component in stateful.values() if hasattr(component, "param_groups"))
-    return any(each.requires_grad and id(each) not in shared_ids for one in optimisers for each in _parameters(one))
+    return any(
+        each.requires_grad and id(each) not in shared_ids for one in optimisers for each in optimised_parameters(one)
+    )
 
 
 def spans_rounds(scheduler: Any, steps: int, rounds: int) -> bool:
@@ -137,8 +135,7 @@ def check_scheduler(scheduler: Any, model: nn.Module) -> None:
     optimiser = getattr(scheduler, "optimizer", None)
     if not hasattr(optimiser, "param_groups"):
         return
-    model_parameter_ids = {*map(id, model.parameters())}
-    if model_parameter_ids.isdisjoint(map(id, _parameters(optimiser))):
+    if {*map(id, model.parameters())}.isdisjoint(map(id, optimised_parameters(optimiser))):
         warn(
             public(
                 "the scheduler belongs to an optimiser that has no parameter of the model; "
@@ -191,12 +188,10 @@ def check_schedule_length(scheduler: Any, rounds: int) -> None:
 def required_arguments(step: Any) -> list[str]:
     """Return the arguments without which an optimiser's or a scheduler's `step` cannot be called."""
     parameters = signature(step).parameters.values()
-    explicit_parameters = [
-        parameter for parameter in parameters if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-    ]
     # Skip `self`, which appears when a scheduler has wrapped the optimiser's unbound step.
     return [
         parameter.name
-        for parameter in explicit_parameters
+        for parameter in parameters
+        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
         if parameter.default is Parameter.empty and parameter.name != "self"
     ]

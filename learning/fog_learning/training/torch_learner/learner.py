@@ -128,7 +128,8 @@ class TorchLearner(Learner):
         self._trainable = tuple(name for name, parameter in model.named_parameters() if parameter.requires_grad)
         if not self._trainable:
             raise ValueError("the model has no parameter with requires_grad=True, so there is nothing to train")
-        buffers = _persistent_buffers(model)
+        stored = model.state_dict().keys()
+        buffers = {name: buffer for name, buffer in model.named_buffers() if name in stored}
         self._statistics = _select_statistics(model, buffers, statistics)
         self._constant_buffers = {
             name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics
@@ -232,10 +233,9 @@ class TorchLearner(Learner):
         started_at = perf_counter()
         self._write_shared_weights(weights)
         has_state = self._keep_state is not False and STATE_STRUCTURE_KEY in round.state
-        if has_state:
-            self._load_state_dicts(_unpack_state(round.state))
-        else:
-            self._load_state_dicts(copy.deepcopy(self._initial_optimizer_state))
+        self._load_state_dicts(
+            _unpack_state(round.state) if has_state else copy.deepcopy(self._initial_optimizer_state)
+        )
         self.model.zero_grad(set_to_none=True)
         self.model.train()
         reseed_loader(self.train_loader)
@@ -436,11 +436,6 @@ class TorchLearner(Learner):
             return length
         batch_size = getattr(loader, "batch_size", None)
         return self.num_examples() / batch_size if batch_size else 0
-
-
-def _persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
-    stored = model.state_dict().keys()
-    return {name: buffer for name, buffer in model.named_buffers() if name in stored}
 
 
 def _select_statistics(

@@ -121,10 +121,7 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
         or len(_batch_parts(first_batch)) < 2
     ):
         return  # its batches may differ in size, or a lone tensor's first axis may not be the batch axis
-    if not batches or len(sizes) != 1:
-        return
-    size = sizes.pop()
-    if not size:
+    if not batches or len(sizes) != 1 or not (size := sizes.pop()):
         return
     min_plausible = (batches - 1) * size / 2
     max_plausible = batches * size * 2

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, defau
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.training.torch_learner.checks import required_arguments
+from fog_learning.training.torch_learner.checks import optimised_parameters, required_arguments
 
 Loss = Callable[[Any, Any], Any]
 
@@ -78,8 +78,7 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
         # Opacus's ghost clipping will compute the gradient norms. Import it now, so that it is not timed as a step.
         import_module("opacus")
     model_parameter_ids = {id(parameter) for parameter in model.parameters()}
-    optimised_parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-    for parameter in optimised_parameters:
+    for parameter in optimised_parameters(optimizer):
         if parameter.requires_grad and id(parameter) not in model_parameter_ids:
             raise ConfigError(
                 f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, "
