@@ -140,7 +140,7 @@ def _round_trip(client: Client, times: int = 50) -> float:
     for _ in range(times):
         started_at = time.monotonic()
         echo_id = client.send_echo("bench")
-        durations.append(client.wait_for_echoes({echo_id}, {echo_id}, 5.0)[echo_id] - started_at)
+        durations.append(client.wait_for_echo(echo_id, 5.0)[echo_id] - started_at)
     return statistics.median(durations)
 
 

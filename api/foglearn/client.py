@@ -176,8 +176,7 @@ class Client:
         self.signer = _make_signer(settings, self.session)
         """The signer of requests, or None if the settings have no identity (key and certificate)."""
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        make_bus = connect or _make_mqtt_bus
-        self._bus = make_bus(settings, f"fogctl-{self.user}", self._events.put)
+        self._bus = (connect or _make_mqtt_bus)(settings, f"fogctl-{self.user}", self._events.put)
         self._codec = ControlCodec(self.session, replies_only=True)
         self._watchdog = watchdog
         self._last_event_at = time.monotonic()
@@ -217,7 +216,7 @@ class Client:
         try:
             deadline = time.monotonic() + self.timeout_s
             while not self._connected:
-                self._handle_event(self._next_event(min(deadline, self._check_silence())))
+                self.process_next_event(min(deadline, self._check_silence()))
                 if time.monotonic() >= deadline and not self._connected:
                     raise self._unreachable_error()
         except BaseException:
@@ -316,9 +315,7 @@ class Client:
         if self.on_silence is None:
             return math.inf
         now = time.monotonic()
-        if self._silence_detector is None:
-            self._silence_detector = SilenceDetector(now)
-        detector = self._silence_detector
+        detector = self._silence_detector = self._silence_detector or SilenceDetector(now)
         if self._connected and detector.is_echo_due(now):
             detector.echoed_at = now
             self.send_echo("silence")
@@ -365,7 +362,7 @@ class Client:
         self._bus.publish(topic, payload)
 
     def send_echo(self, text: str, sender: str | None = None, padding_bytes: int = 0) -> str:
-        """Publish a message to this client's own inbox, and return its id for `wait_for_echoes`.
+        """Publish a message to this client's own inbox, and return its id for `wait_for_echo`.
 
         Args:
             text: The prefix of the id.
@@ -388,22 +385,18 @@ class Client:
         self._bus.publish(topic, messages.encode(Reply(id, body=bytes(padding_bytes))), qos=0 if sender else 1)
         return id
 
-    def wait_for_echoes(self, ids: set[str], required_ids: set[str], timeout_s: float) -> dict[str, float]:
-        """Wait until all echoes in `required_ids` have arrived, or until the timeout.
-
-        Returns:
-            The monotonic arrival time of each echo in `ids` that came.
-        """
+    def wait_for_echo(self, id: str, timeout_s: float) -> dict[str, float]:
+        """Wait until this echo has arrived, or the time is up. Return the monotonic time of each arrival, by id."""
         deadline = time.monotonic() + timeout_s
         arrived_at = dict[str, float]()
-        while not required_ids <= arrived_at.keys() and (event := self._next_event(deadline)) is not None:
+        while id not in arrived_at and (event := self._next_event(deadline)) is not None:
             self._handle_event(event)
             if isinstance(event, Received):
                 try:
                     message = messages.decode(event.payload)
                 except WireError:
                     continue
-                if isinstance(message, Reply) and message.id in ids:
+                if isinstance(message, Reply):
                     arrived_at[message.id] = time.monotonic()
         return arrived_at
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from fog_learning.data.stats.pooling import bin_limits
 from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client
 from foglearn.datasets import missing_dataset_message
-from foglearn.long_work import long_work
+from foglearn.long_work import Log, long_work
 
 MAX_CONCURRENT_NODES: Final = 32
 """The maximum number of nodes with an outstanding request."""
@@ -47,7 +47,7 @@ def data_stats(
     min_rows: int = MIN_ROWS,
     format: Mapping[str, Any] | None = None,
     wait_s: float = READ_TIMEOUT_S,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
 ) -> DataStats:
     """Implement `Fleet.data_stats`. `log` receives a progress message at the start of each round.
 
@@ -67,12 +67,13 @@ def data_stats(
     limits_by_node = {}
     for node, summary in collector.summaries.items():
         numeric_columns = [column_name for column_name, column in summary.columns.items() if column.moments is not None]
-        node_limits = {column_name: limits[column_name] for column_name in numeric_columns if column_name in limits}
-        if node_limits:
-            limits_by_node[node] = node_limits
+        if node_limits := {
+            column_name: limits[column_name] for column_name in numeric_columns if column_name in limits
+        }:
+            limits_by_node[node] = msgspec.msgpack.encode(node_limits)
     if limits_by_node and not request.is_alone:
         log("counting the histograms")
-        collector.run_round({node: msgspec.msgpack.encode(node_limits) for node, node_limits in limits_by_node.items()})
+        collector.run_round(limits_by_node)
     return build_stats_report(name, collector.summaries, limits, min_rows, collector.failures)
 
 

@@ -82,14 +82,13 @@ def _summarise(name: str, copies: Sequence[DatasetCopy], recorded: Collection[Re
         class_names = {recording.class_name for recording in recordings if recording.class_name}
     class_count = max([len(class_names), *(contents.classes for contents in with_classes)])
     broken = {node: contents.problem for node, contents in described.items() if contents.problem and not contents.open}
-    if not is_id(name):  # `fogctl train` would take it for a path or an option
-        command = f"fogctl node show {copies[0].node}"
-    elif not any(copy.usable for copy in copies):
+    # `fogctl train` would take a name that is no id for a path or an option.
+    if is_id(name) and not any(copy.usable for copy in copies):
         command = f"fogctl data recordings {name}"
-    elif len(broken) == len(copies):
-        command = f"fogctl node show {copies[0].node}"
-    else:
+    elif is_id(name) and len(broken) < len(copies):
         command = f"fogctl train {name}"
+    else:
+        command = f"fogctl node show {copies[0].node}"
     return FleetDataset(
         name=name,
         kind=_kind(described.values(), recorded),

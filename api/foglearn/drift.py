@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from fog_common.errors import TimedOut
 from fog_common.wire.api.jobs import JobStatus
@@ -10,6 +10,7 @@ from fog_common.wire.api.requests import AcceptDrift, ReadRollout
 from fog_common.wire.api.serving import DriftAccepted, ServingInfo
 from fog_common.wire.text import format_list
 from foglearn.job_polling import RequestClient, brief_status, poll_brief_status
+from foglearn.long_work import Log
 
 
 def read_serving(client: RequestClient, model: str) -> tuple[str, ServingInfo]:
@@ -24,7 +25,7 @@ def accept_drift(
     job: str,
     nodes: Sequence[str],
     forget: bool,
-    note: Callable[[str], None] = lambda text: None,
+    note: Log = lambda text: None,
 ) -> DriftAccepted:
     """Send an acceptance, and return once each node that got it has reported that it has carried it out.
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import UNSET
@@ -31,6 +30,7 @@ from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
 from foglearn.job_polling import brief_status, poll
+from foglearn.long_work import Log
 from foglearn.serving_jobs import choose_version
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def ensure_export(
     client: Client,
     model: str,
     precision: Precision,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
     timeout_s: float | None = None,
 ) -> str:
     """Have a node export a version if it cannot be served otherwise, and return the version as NAME:N.
@@ -72,9 +72,7 @@ def ensure_export(
     return version.ref
 
 
-def coordinator_exports(
-    client: Client, version: ModelVersion, log: Callable[[str], None], timeout_s: float | None
-) -> bool:
+def coordinator_exports(client: Client, version: ModelVersion, log: Log, timeout_s: float | None) -> bool:
     """Have the coordinator export a pretrained network in float32, and return whether it has. Raises TimedOut."""
     if not (version.card and is_pretrained(version.card.model) and needs_torch_to_export(version.card.model)):
         return False
@@ -103,7 +101,7 @@ def wait_for_export(client: Client, ref: str, precision: Precision, timeout_s: f
 def roll_out(
     client: Client,
     request: StartRollout,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
     timeout_s: float | None = None,
 ) -> RolloutStatus:
     """Have a node export a version if that is necessary, and start its rollout.
@@ -135,7 +133,7 @@ def export_job(
     without_data = export_job_spec(replace(version, data="", data_keys={}), precision) if needs_no_data else spec
     if not choose_node:
         return without_data
-    status = _training_status(client, version)
+    status = status_of_training(client, version)
     tasks = status.tasks if status else ()
     nodes = client.ask(ListNodes()).nodes
     online = {node.node: node for node in nodes if node.state == ONLINE and not node.exclusion_reason}
@@ -151,7 +149,7 @@ def export_job(
     return spec
 
 
-def _training_status(client: Client, version: ModelVersion) -> JobStatus | None:
+def status_of_training(client: Client, version: ModelVersion) -> JobStatus | None:
     """Return the status of the job that trained a version, or None if it was uploaded or the job has been removed."""
     try:
         status = brief_status(client, version.job) if version.job else None
@@ -164,7 +162,7 @@ def _cuts_model(status: JobStatus) -> bool:
     return status.method in METHODS and METHODS[status.method].segments is not None
 
 
-def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:
+def run_export(client: Client, spec: dict[str, Any], log: Log, timeout_s: float | None) -> None:
     """Submit an export job, and wait for it to end and for the coordinator to check its files.
 
     Raises:

@@ -148,7 +148,8 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
     with _receive_file_payloads(client, on_payload), long_work("uploading", "bytes") as report:
-        status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
+        put_file = PutFile(file.digest, file.size_bytes, client.session)
+        status = client.ask(put_file)
         progress_at = client.now()
         while status.state not in ("stored", "failed"):
             report(status.have_bytes, file.size_bytes)
@@ -159,7 +160,7 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             if status.state == "receiving":
                 status = client.ask(ReadUpload(file.digest, client.session))
             else:  # the coordinator has forgotten the upload, perhaps in a restart, and PutFile resumes it
-                status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
+                status = client.ask(put_file)
             is_verifying = status.have_bytes == file.size_bytes
             verify_s = file.size_bytes / MIN_VERIFY_BYTES_PER_S if is_verifying else 0.0
             if status != previous_status:

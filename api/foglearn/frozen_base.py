@@ -6,7 +6,6 @@ the checkpoint and the settings to that file, so that a later job needs neither 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
@@ -37,6 +36,7 @@ from fog_learning.models.pretrained.base_file import (
     store_base,
 )
 from fog_learning.models.pretrained.hub import HubCheckpoint
+from foglearn.long_work import Log
 
 EXPORT_VERSION: Final = 1
 """Raise this when the exporter changes what it writes, so that earlier exports are not used again."""
@@ -44,7 +44,7 @@ CHECKPOINT_SUFFIXES: Final = (".json", ".safetensors", ".txt", ".model")
 """The files of a checkpoint that decide its weights, its preprocessing and its tokenizer."""
 
 
-def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[str], None]) -> StoredFile:
+def export_base(model: dict[str, Any], overrides: ImageSection, log: Log) -> StoredFile:
     """Return the cached file of the base that the job's `model` section names, after exporting it if necessary.
 
     `overrides` is the job's `data.image`. The errors are those of `with_pretrained_base`.
@@ -77,7 +77,7 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
     return _store_export(key, content)
 
 
-def export_front(spec: dict[str, Any], log: Callable[[str], None]) -> StoredFile:
+def export_front(spec: dict[str, Any], log: Log) -> StoredFile:
     """Return the cached file of a job's frozen front, after exporting it if necessary. The job has its base pinned."""
     model = spec["model"]
     settings = (EXPORT_VERSION, model["base"], model.get("max_tokens"), spec["method"].get("cut", 1))

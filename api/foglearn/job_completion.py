@@ -8,7 +8,7 @@ the last two keys out of a spec unless the file has them.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import prod
 from typing import Any, Final
@@ -30,9 +30,9 @@ from fog_learning.validation.startable import check_startable
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S
 from foglearn.datasets import by_reason, missing_dataset_message
+from foglearn.long_work import Log
 from foglearn.outlines import Outlines, collect_outlines, outline_request
 
-Log = Callable[[str], None]
 Changes = dict[str, Any]
 """Values by dotted key, such as `model.classes`."""
 DEFAULT_PHOTO_SIZE: Final = (224, 224)
@@ -125,7 +125,9 @@ class JobCompleter:
         else:
             problem = missing_dataset_message(name, nodes)
         if job.data.local and (keys := missing_shape_keys(job)):
-            raise ConfigError(f"data.name: {problem}. To submit the job before its nodes are there, set {_and(keys)}")
+            raise ConfigError(
+                f"data.name: {problem}. To submit the job before its nodes are there, set {' and '.join(keys)}"
+            )
         # A worker also finds a folder that was put into $FOGLEARN_DATA after its agent had started.
         if any(node.datasets for node in nodes) and not job.retrain:
             self._log_once(f"warning: {problem}")
@@ -204,17 +206,13 @@ class JobCompleter:
             self._log(text)
 
 
-def complete_job(
-    client: Client, spec: dict[str, Any], log: Log = lambda text: None, needs_shape: bool = False
-) -> dict[str, Any]:
+def complete_job(client: Client, spec: dict[str, Any], log: Log, needs_shape: bool = False) -> dict[str, Any]:
     """Complete one validated job, as `JobCompleter.complete` does."""
     spec = (completer := JobCompleter(client, log)).complete(spec)
     return completer.with_shape(spec) if needs_shape else spec
 
 
-def complete_from_this_machine(
-    spec: dict[str, Any], log: Log = lambda text: None, paths: Mapping[str, str] | None = None
-) -> dict[str, Any]:
+def complete_from_this_machine(spec: dict[str, Any], log: Log, paths: Mapping[str, str]) -> dict[str, Any]:
     """Complete a validated job for a simulation, in which every node reads this machine's copy of the data set."""
     if "learner" in spec or "registry" in spec.get("model", {}):
         return spec
@@ -224,7 +222,7 @@ def complete_from_this_machine(
         return spec
     from fog_learning.data.stats.outline import outline_examples  # needs numpy
 
-    outline = outline_examples(outline_request(job), job.data.name, paths or {}, os.environ, is_private=False)
+    outline = outline_examples(outline_request(job), job.data.name, paths, os.environ, is_private=False)
     changes, class_names = _shape_changes(job, keys, Outlines({"this machine": outline}))
     log(f"filled in from {job.data.name}: {_describe(changes, class_names)}")
     completed = _with_changes(spec, changes)
@@ -339,7 +337,7 @@ def _shape_changes(job: JobFile, keys: Sequence[str], outlines: Outlines) -> tup
         if outlines.unreadable:  # no key of the model would help
             raise ConfigError(f"data: the job cannot read {job.data.name} on {by_reason(outlines.unreadable)[0]}")
         reasons = "; ".join(by_reason(outlines.reasons)[:3]) or "it has no labelled examples"
-        raise ConfigError(f"the nodes do not say what {job.data.name} holds ({reasons}); set {_and(missing)}")
+        raise ConfigError(f"the nodes do not say what {job.data.name} holds ({reasons}); set {' and '.join(missing)}")
     return changes, class_names
 
 
@@ -413,7 +411,3 @@ def _describe(changes: Changes, class_names: Sequence[str]) -> str:
 
 def _list_classes(names: Sequence[str]) -> str:
     return format_list([printable(name, 40) for name in names], 5)
-
-
-def _and(keys: Sequence[str]) -> str:
-    return " and ".join(keys)

@@ -22,6 +22,7 @@ from fog_common.wire.api.requests import ApiRequest, ListJobs, ReadJob, ReplyBod
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FINISHED, PREPARING, QUEUED
 from fog_common.wire.text import group_nodes_by_text
+from foglearn.long_work import Log
 
 POLL_S: Final = 0.5
 RELAY_POLL_S: Final = 0.1
@@ -96,7 +97,7 @@ def _read_unstarted_job(
 def wait_until_serving(
     client: RequestClient,
     job: str,
-    log: Callable[[str], None],
+    log: Log,
     timeout_s: float | None = None,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
@@ -115,13 +116,14 @@ def wait_until_serving(
         status = ask_with_retry(client, ReadJob(job), deadline, clock, sleep)
         if status.state in ENDED_STATES or status.serving is None:
             raise JobFailed(f"{job}: {status.line}")
-        states = {server.state for server in status.serving.nodes}
+        servers = status.serving.nodes
+        states = {server.state for server in servers}
         reason = "; ".join(server_notes(status.serving)[:3]) or status.line
-        stages = {word.strip(",") for each in status.serving.nodes if each.cut for word in each.cut.taken.split()}
-        if "answering" in states and not any(s.state == "starting" and s.node in stages for s in status.serving.nodes):
+        stages = {word.strip(",") for each in servers if each.cut for word in each.cut.taken.split()}
+        if "answering" in states and not any(s.state == "starting" and s.node in stages for s in servers):
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
             # If the model is split between nodes, they first measure at which layer to cut it.
-            is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
+            is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in servers)
             has_stragglers = "starting" in states or is_choosing_cut or _is_opening_sources(status.serving)
             if not has_stragglers or clock() >= straggler_deadline:
                 return status

@@ -69,10 +69,8 @@ def checked_spec(
     document = document_of(job)
     if changes is not None and not isinstance(changes, Mapping):
         raise ConfigError(f"changes: expected a dict such as {{'train.lr': 0.05}}, got {type(changes).__name__}")
-    for key, value in to_yaml_types(changes or {}, ("changes",)).items():
-        document = document.with_override("changes", key, value)
-    for key, value in grid.items():
-        document = document.with_override("grid", key, value)
+    document = document.with_overrides("changes", to_yaml_types(changes or {}, ("changes",)))
+    document = document.with_overrides("grid", grid)
     if name is not None:
         document = document.with_override("argument", "name", name)
     job_file = job_from_document(document, require_startable=True)

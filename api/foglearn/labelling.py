@@ -254,7 +254,7 @@ class Labeller:
         all, and none with a `count` of 0. Raises ConfigError if the model is not served.
         """
         skip = skip or {}
-        servers = _one_for_each_node(servers_of(client, model))
+        servers = _servers_by_node(client, model).values()
         problems = {server.info.node: _unavailable(server) or _not_capturing(server, model) for server in servers}
         if nodes:
             problems = {node: problem for node, problem in problems.items() if node in nodes}
@@ -294,9 +294,7 @@ class Labeller:
 
     def label(self, client: Client, model: str, node: str, labels: Sequence[ExampleLabel]) -> LabelsStored:
         """Store labels on a node. If it does not answer, they may or may not be stored, and can be sent again."""
-        servers = _one_for_each_node(servers_of(client, model))
-        server = next((server for server in servers if server.info.node == node), None)
-        if server is None:
+        if (server := _servers_by_node(client, model).get(node)) is None:
             raise ConfigError(f"{node} does not serve {model}")
         channel = self._channel(model, server, "label")
         with channel.lock:
@@ -336,10 +334,10 @@ class Labeller:
         if alarm.evidence_problem:
             return Evidence(problem=alarm.evidence_problem)
         try:
-            servers = _one_for_each_node(servers_of(client, alarm.model))
+            server = _servers_by_node(client, alarm.model).get(alarm.node)
         except ConfigError:
-            servers = []
-        if (server := next((each for each in servers if each.info.node == alarm.node), None)) is None:
+            server = None
+        if server is None:
             return Evidence(problem=f"{alarm.node} shows its evidence only while it serves {alarm.model}")
         channel = self._channel(alarm.model, server, "erase" if erase else "evidence")
         return _fetch_evidence(client, channel, OrderContent(episodes=alarm.episodes))
@@ -408,10 +406,10 @@ def _has_just_refused(channel: _Channel, now: float) -> bool:
     return bool(channel.problem) and now < channel.ended_at + RETRY_REFUSED_S
 
 
-def _one_for_each_node(servers: Sequence[ModelServer]) -> list[ModelServer]:
+def _servers_by_node(client: Client, model: str) -> dict[str, ModelServer]:
     """Two jobs that serve a model on one node share its examples. Prefer one that answers."""
-    by_node = {server.info.node: server for server in sorted(servers, key=lambda s: s.info.state == "answering")}
-    return [by_node[node] for node in sorted(by_node)]
+    servers = sorted(servers_of(client, model), key=lambda server: (server.info.node, server.info.state == "answering"))
+    return {server.info.node: server for server in servers}
 
 
 def _unavailable(server: ModelServer) -> str | None:

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal, NamedTuple
 
+Log = Callable[[str], None]
+"""Gets a line for the user."""
 Unit = Literal["samples", "bytes", "seconds", "nodes"]
 
 

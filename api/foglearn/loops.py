@@ -33,11 +33,13 @@ from fog_learning.serving.inference.checks import labelling_problem
 from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.client import Client
+from foglearn.exporting import status_of_training
 from foglearn.job_completion import complete_job
 from foglearn.job_polling import brief_status, poll_brief_status
 from foglearn.jobfile import to_yaml_types
+from foglearn.long_work import Log
 from foglearn.pretrained import with_pretrained_base
-from foglearn.projects import Log, ship_projects
+from foglearn.projects import ship_projects
 from foglearn.submission import print_note
 
 TRIGGER_LABELS: Final = 100
@@ -61,9 +63,7 @@ def names_model(text: str) -> bool:
 
 def with_changes(document: config.Document, changes: Mapping[str, Any], option: str = "changes") -> config.Document:
     """Return a loop file with other values, by dotted key. Errors about them will name `option`."""
-    for key, value in to_yaml_types(changes, (option,)).items():
-        document = document.with_override(option, key, value)
-    return document
+    return document.with_overrides(option, to_yaml_types(changes, (option,)))
 
 
 def start_loop_of(
@@ -111,11 +111,7 @@ def _job_of(client: Client, version: ModelVersion) -> dict[str, Any]:
     """Return the job that has trained a version, or raise Refused."""
     if not version.job or version.card is None:
         raise Refused(f"a loop cannot retrain {version.ref}, because it was pushed, and no job has trained it")
-    try:
-        status = brief_status(client, version.job)
-    except ConfigError:
-        status = None
-    if status is not None and status.version == version.ref:
+    if (status := status_of_training(client, version)) is not None:
         return status.spec
     # The version's record has all that matters to a model from sums, unless the job had privacy.
     card = version.card

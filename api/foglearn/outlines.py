@@ -116,12 +116,7 @@ def _ask(client: Client, job: JobFile, names: Sequence[str], wait_s: float, outl
     """Ask these nodes, and add their answers to `outlines`."""
     if not names:
         return
-    request = StatsRequest(
-        ticket="",
-        data=job.data.name,
-        certificate=client.signer.keys.certificate if client.signer is not None else b"",
-        outline=outline_request(job),
-    )
+    request = StatsRequest(ticket="", data=job.data.name, outline=outline_request(job))
     collector = StatsCollector(client, request, wait_s)
     try:
         collector.run_round(dict.fromkeys(names))

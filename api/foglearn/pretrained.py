@@ -11,7 +11,6 @@ A job with a frozen front pins a second file, with the graph of the blocks befor
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -37,6 +36,7 @@ from fog_learning.models.pretrained.base_file import base_cache, file_matches, r
 from foglearn.client import Client
 from foglearn.files import fetch_into
 from foglearn.frozen_base import default_image_settings, export_base, export_front, pin_frozen_base
+from foglearn.long_work import Log
 from foglearn.registry import push_weights
 
 
@@ -45,7 +45,7 @@ def with_pretrained_base(
     client: Client | None = None,
     *,
     push: bool = False,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
 ) -> dict[str, Any]:
     """Return the job with `model.base` filled in, and make sure that this machine's cache has the base's file.
 
@@ -125,7 +125,7 @@ def _push(client: Client, kind: str, source: str, file: StoredFile) -> str:
         return push_weights(client, f"{name[:23]}-{file.digest[:8]}", path).model
 
 
-def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:
+def _pack_from_source(source: str, for_registry: bool, log: Log) -> tuple[str, StoredFile]:
     """Pack a model from the hub or a folder. Return its name, without any local path, and the base's file."""
     if not all(map(find_spec, ("torch", "transformers"))):
         raise ConfigError(

@@ -10,7 +10,7 @@ import os
 import re
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final
@@ -32,6 +32,7 @@ from fog_common.wire.text import format_list
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.keys import read_key
+from foglearn.long_work import Log
 
 IGNORE_FILE: Final = ".fogignore"
 DEFAULT_IGNORE_PATTERNS: Final = (
@@ -52,8 +53,6 @@ LARGEST_FILES_SHOWN: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
 """A YAML file in which all of these top-level keys occur is taken for a job file."""
-
-Log = Callable[[str], None]
 
 
 def ship_projects(

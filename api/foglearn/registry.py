@@ -50,6 +50,7 @@ from foglearn.declaration import Declaration
 from foglearn.files import check_upload, download, upload
 from foglearn.job_polling import poll
 from foglearn.keys import read_key
+from foglearn.long_work import Log
 from foglearn.result import check_folder, with_model_card, write_atomically
 
 if TYPE_CHECKING:
@@ -279,9 +280,7 @@ def model_name(file: Path, requested_name: str) -> str:
     return validate_id(requested_name or stem, "--name")
 
 
-def model_source(
-    file: Path, supplied: SuppliedDetails | None = None, log: Callable[[str], None] | None = None
-) -> Path | bytes:
+def model_source(file: Path, supplied: SuppliedDetails | None = None, log: Log | None = None) -> Path | bytes:
     """Return what to upload for a model file.
 
     A file that describes its model is uploaded as it is. Otherwise the missing model card is added to the weights. An
@@ -313,7 +312,7 @@ def model_source(
     return b"".join(with_model_card(content, card))
 
 
-def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path | bytes:
+def _self_contained_onnx(file: Path, log: Log | None) -> Path | bytes:
     """Merge an ONNX file with its external data, if it has any.
 
     Without the package onnx, the file is returned unchanged. The coordinator then refuses it and names the remedy.

@@ -185,22 +185,20 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
     }
     if report := _report_of(body):
         summary["report"] = reply_to_json(report)
-    if body.baseline:
-        summary["baseline"] = reply_to_json(body.baseline)
-    status = body.status
-    if status.by_node and not body.round:
-        summary["by_node"] = reply_to_json(status.by_node)
-    if status.class_metrics and not body.round:
-        summary["class_metrics"] = reply_to_json(status.class_metrics)
-    if status.detection_metrics and not body.round:
-        summary["detection_metrics"] = reply_to_json(status.detection_metrics)
-    if status.problems:
-        summary["problems"] = list(status.problems)
-    if status.warnings:
-        summary["warnings"] = list(status.warnings)
-    if status.notes:
-        summary["notes"] = list(status.notes)
+    summary |= fields_json(body, "baseline")
+    if not body.round:
+        summary |= fields_json(body.status, "by_node", "class_metrics", "detection_metrics")
+    summary |= fields_json(body.status, "problems", "warnings", "notes")
     return summary | personalised_summary
+
+
+def fields_json(reply: msgspec.Struct, *names: str) -> dict[str, Any]:
+    """Return those of a reply's fields that are not empty, in their JSON form. Each is a struct or a tuple of texts."""
+    return {
+        name: reply_to_json(value) if isinstance(value, msgspec.Struct) else list(value)
+        for name in names
+        if (value := getattr(reply, name))
+    }
 
 
 def _write_personalised_models(

@@ -24,7 +24,8 @@ from fog_common.wire.api.plans import PROPOSED_CUT, DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, ReadModel, SubmitJob
 from foglearn.client import Client
 from foglearn.job_polling import brief_status
-from foglearn.projects import Log, ship_projects
+from foglearn.long_work import Log
+from foglearn.projects import ship_projects
 from foglearn.serving_jobs import choose_version
 
 TOKEN_IN_USE: Final = re.compile(r"token: it was used for another job \(([a-z0-9-]+)\)")

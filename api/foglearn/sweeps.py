@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, explain_os_error
 from fog_common.wire.api.jobs import JobStatus, MetricInfo
-from fog_common.wire.api.requests import FetchResult, ListJobs, ReadJob
+from fog_common.wire.api.requests import FetchResult, ListJobs
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED
 from fog_learning.core.registry import METHODS
 from fog_learning.data import dataset_search_paths
@@ -39,7 +39,7 @@ from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
 from foglearn import submission
 from foglearn.client import Client
 from foglearn.job_completion import JobCompleter
-from foglearn.job_polling import ask_with_retry, poll
+from foglearn.job_polling import ask_with_retry, poll_brief_status
 from foglearn.jobfile import JobSource, checked_spec, to_yaml_types
 from foglearn.projects import project_files
 from foglearn.settings import load_settings
@@ -205,8 +205,7 @@ def sweep_on_fleet(
         if progress is not None:
             progress(len(runs), len(points))
         (values, spec), job = running.popleft()
-        read_without_history = ReadJob(job, after=1 << 30)  # only the rounds after this one are returned
-        status = poll(client, read_without_history, lambda status: status.state in ENDED_STATES)
+        status = poll_brief_status(client, job, lambda status: status.state in ENDED_STATES)
         if status.state == FINISHED:
             run = _finished_run(status, ask_with_retry(client, FetchResult(job)).digest)
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any, Final
 
@@ -30,6 +30,7 @@ from foglearn.choosing.recorded import explain_recordings
 from foglearn.choosing.tables import draft_for_table
 from foglearn.client import Client
 from foglearn.jobfile import to_yaml_types
+from foglearn.long_work import Log
 from foglearn.submission import print_note
 
 __all__ = [
@@ -59,7 +60,7 @@ def choose_job(
     name: str = "",
     nodes: Sequence[str] | NodeSelector = (),
     changes: Mapping[str, Any] | None = None,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
 ) -> ChosenJob:
     """Ask the nodes what they hold under a name, and choose the job that trains on it.
 
@@ -141,7 +142,7 @@ def _choose(
         raise ConfigError(f"--task: {config.unknown_name_message(task, list(TASKS), 'task')}")
     name = validate_id(name, "--name") if name else survey.name
     given = _with_changes({}, changes)
-    given_data = given["data"] if isinstance(given.get("data"), dict) else {}
+    given_data = _section(given, "data")
     format = config.convert(given_data.get("format") or {}, TableFormat, key="data.format")
     label = " ".join((label or str(given_data.get("label") or "")).split())
     survey.features, survey.ignore = (
@@ -152,18 +153,18 @@ def _choose(
     if isinstance(draft, Question):
         return ChosenJob(dataset=survey.name, nodes=tuple(survey.nodes), question=draft)
 
-    given_model = given["model"].get("name") if isinstance(given.get("model"), dict) else None
+    given_model = _section(given, "model").get("name")
     if given_model not in (None, draft.model["name"]):
         _use_model(draft, str(given_model))
-    if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
+    if draft.withholds_classes and draft.traits.sums_by_class:
         _hide_class_counts(survey, draft)
     elif draft.has_scattered_class and _can_mask(survey, draft, given):
         draft.other_sections["privacy"] = {"secure_aggregation": True}
         draft.details.append("A class has too few examples on each node, so the nodes use secure aggregation.")
     is_plain = not (given.keys() & {"privacy", "loss", "retrain"} or draft.other_sections)
-    if draft.has_machines and is_plain and traits_of(draft.model["name"]).sums_by_class:
+    if draft.has_machines and is_plain and draft.traits.sums_by_class:
         draft.model[UNSEEN_MACHINES_KEY] = True
-    if draft.task == "classes" and "source" in draft.model and traits_of(draft.model["name"]).sums_by_class:
+    if draft.task == "classes" and "source" in draft.model and draft.traits.sums_by_class:
         _add_unknown(draft, given)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     explain_recordings(survey, draft)
@@ -171,22 +172,20 @@ def _choose(
         job["data"]["features"] = draft.data["features"]
         del job["data"]["ignore"]
     reasons = [draft.finding, *_reasons_that_hold(survey, draft, given)]
-    traits = traits_of(draft.model["name"])
-    if survey.nodes and traits.learns_machines:
+    if survey.nodes and draft.traits.learns_machines:
         contents = (
             "a rough average picture of each camera" if "source" in draft.model else "the usual values of each machine"
         )
         reasons.append(f"Whoever gets the model can read {contents} in it.")
     if changes:
         reasons.append(f"Your own values replace the chosen ones for {printable(', '.join(changes), 200)}.")
-    reasons = [reason for reason in reasons if reason]
     return ChosenJob(
         dataset=survey.name,
         nodes=tuple(survey.nodes),
         task=draft.task,
         job=job,
         yaml=yaml.safe_dump(job, default_flow_style=None, sort_keys=False, allow_unicode=True, width=120),
-        reasons=tuple(reasons),
+        reasons=tuple(filter(None, reasons)),
         warnings=(*(f"left out {line}" for line in survey.left_out_lines()), *draft.warnings),
     )
 
@@ -241,16 +240,14 @@ def _use_model(draft: Draft, name: str) -> None:
 
 
 def _add_unknown(draft: Draft, given: Mapping[str, Any]) -> None:
-    model_keys = given["model"].keys() if isinstance(given.get("model"), dict) else set()
-    if model_keys & {UNKNOWN_KEY, UNSEEN_MACHINES_KEY} or given.keys() & {"loss", "retrain"}:
+    if _section(given, "model").keys() & {UNKNOWN_KEY, UNSEEN_MACHINES_KEY} or given.keys() & {"loss", "retrain"}:
         return
     draft.model[UNKNOWN_KEY] = True
     draft.details.append("It answers `unknown` to a photo that resembles none of the classes.")
 
 
 def _can_mask(survey: Survey, draft: Draft, given: Mapping[str, Any]) -> bool:
-    is_ridge = traits_of(draft.model["name"]).sums_by_class
-    return is_ridge and len(survey.holdings) >= MIN_MASKING_NODES and "privacy" not in given
+    return draft.traits.sums_by_class and len(survey.holdings) >= MIN_MASKING_NODES and "privacy" not in given
 
 
 def _hide_class_counts(survey: Survey, draft: Draft) -> None:
@@ -291,7 +288,7 @@ def _job_of(survey: Survey, draft: Draft, name: str, select: NodeSelector) -> di
     elif select != NodeSelector():
         keys = {"names": select.names, "tier": select.tier, "site": select.site, "labels": select.labels}
         job["nodes"] = {"select": {key: value for key, value in keys.items() if value}}
-    if _is_federated(survey, draft) and not traits_of(draft.model["name"]).learns_machines:
+    if _is_federated(survey, draft) and not draft.traits.learns_machines:
         job["evaluation"] = {"where": "federated"}
     return job
 
@@ -308,15 +305,20 @@ def _reasons_that_hold(survey: Survey, draft: Draft, given: Mapping[str, Any]) -
     ]
 
 
+def _section(job: Mapping[str, Any], name: str) -> dict[str, Any]:
+    section = job.get(name)
+    return section if isinstance(section, dict) else {}
+
+
 def _has_key(document: object, dotted_key: str) -> bool:
     key, _, rest = dotted_key.partition(".")
     return isinstance(document, Mapping) and key in document and (not rest or _has_key(document[key], rest))
 
 
 def _evaluation_reason(survey: Survey, draft: Draft) -> str:
-    if traits_of(draft.model["name"]).learns_machines and "source" in draft.model:
+    if draft.traits.learns_machines and "source" in draft.model:
         return "Each photo is compared with the others, which sets the threshold. Photos in test/ only test the model."
-    if traits_of(draft.model["name"]).learns_machines:
+    if draft.traits.learns_machines:
         return "Each fifth of the recording is compared with the rest, and the threshold keeps a margin above that."
     part = "The latest fifth" if "windows" in draft.data else "A fifth"
     if draft.task == "anomalies":
@@ -325,7 +327,4 @@ def _evaluation_reason(survey: Survey, draft: Draft) -> str:
 
 
 def _with_changes(job: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    document = config.Document(job, "")
-    for key, value in changes.items():
-        document = document.with_override("--set", key, value)
-    return document.root
+    return config.Document(job, "").with_overrides("--set", changes).root

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fog_common import config
@@ -21,6 +21,7 @@ from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.client import Client
 from foglearn.job_completion import is_selected
 from foglearn.job_polling import ask_with_retry
+from foglearn.long_work import Log
 from foglearn.pretrained import with_pretrained_base
 from foglearn.submission import serving_job
 
@@ -40,7 +41,7 @@ def watch_request(
     nodes: Sequence[str] | NodeSelector = (),
     changes: Mapping[str, Any] | None = None,
     notify_provisional: bool = False,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
 ) -> StartWatch:
     """Return the request that starts a watch. For a camera, that prepares and uploads a base, which may take minutes.
 
@@ -68,7 +69,7 @@ def is_served(watch: WatchStatus) -> bool:
 
 
 def follow_watch(
-    client: Client, watch: WatchStatus, timeout_s: float | None, log: Callable[[str], None] = lambda text: None
+    client: Client, watch: WatchStatus, timeout_s: float | None, log: Log = lambda text: None
 ) -> WatchStatus:
     """Poll a watch until its first model answers, the time is up, or a problem holds it up. Return its last status."""
     changed_at = client.now()

@@ -167,8 +167,7 @@ def _reasons_to_stay(client: Client, reply: ModelList, keeps_a_good_one: bool) -
 
 
 def _model_name(row: ModelRow) -> str:
-    name, _ = split_reference(row.model)
-    return name
+    return split_reference(row.model)[0]
 
 
 def _active_cycles(client: Client) -> list[tuple[str, Cycle]]:

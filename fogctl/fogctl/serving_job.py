@@ -46,24 +46,22 @@ def serving_spec(
     source_names = list(dict.fromkeys(source.strip() for text in sources for source in text.split(",")))
     # There is no file name for errors to show.
     document = config.Document(serving_job(model, has_sources=bool(source_names)), "")
-    if source_names:
-        document = document.with_override("--source", "method.sources", source_names)
-    if hold is not None:
-        document = document.with_override("--hold", "method.hold_s", hold)
-    if count_classes:
-        document = document.with_override("--count", "method.count_classes", list(count_classes))
-    if alarm_classes:
-        document = document.with_override("--alarm", "method.alarm_classes", list(alarm_classes))
-    document = document.with_override("--precision", "model.precision", precision)
-    for key, value in method_keys.items():
+    overrides_by_option = [
+        ("--source", "method.sources", source_names or None),
+        ("--hold", "method.hold_s", hold),
+        ("--count", "method.count_classes", list(count_classes) or None),
+        ("--alarm", "method.alarm_classes", list(alarm_classes) or None),
+        ("--precision", "model.precision", precision),
+        *((f"--{key.replace('_', '-')}", f"method.{key}", value) for key, value in method_keys.items()),
+        ("--objective", "placement.objective", objective),
+    ]
+    for option, key, value in overrides_by_option:
         if value is not None:
-            document = document.with_override(f"--{key.replace('_', '-')}", f"method.{key}", value)
+            document = document.with_override(option, key, value)
     codec = method_keys.get("activations") or ""
     if "=" in codec:  # a compression codec with a parameter, such as quantize=4
         codec_name, amount = config.parse_assignment(codec, "--activations")
         document = document.with_override("--activations", "method.activations", {codec_name: amount})
-    if objective is not None:
-        document = document.with_override("--objective", "placement.objective", objective)
     document = with_node_selection(document, selectors)
     document = with_node_selection(document, via, "--via", "placement")
     job, _ = validate_job(document, name=name, overrides=overrides)

@@ -31,42 +31,20 @@ if TYPE_CHECKING:
     from foglearn.client import Client
     from foglearn.settings import Settings
 
+_CONNECTION_SETTINGS = {
+    "broker": ("HOST[:PORT]", "Address of the MQTT broker (default: 127.0.0.1:1883)."),
+    "fleet": ("NAME", "Name of the fleet on that broker (default: main)."),
+    "user": ("NAME", "Your user name at the broker (default: operator)."),
+    "password_file": ("FILE", "File that contains your password for the broker."),
+    "config": ("FILE", "Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml)."),
+}
+"""The metavar and the help of each option that a variable FOGLEARN_NAME can also give."""
 _connection_option = functools.partial(typer.Option, rich_help_panel=CONNECTION_OPTIONS)
 _CONNECTION_OPTIONS: dict[str, Any] = {
-    "broker": Annotated[
-        str | None,
-        _connection_option(
-            envvar="FOGLEARN_BROKER",
-            metavar="HOST[:PORT]",
-            help="Address of the MQTT broker (default: 127.0.0.1:1883).",
-        ),
-    ],
-    "fleet": Annotated[
-        str | None,
-        _connection_option(
-            envvar="FOGLEARN_FLEET", metavar="NAME", help="Name of the fleet on that broker (default: main)."
-        ),
-    ],
-    "user": Annotated[
-        str | None,
-        _connection_option(
-            envvar="FOGLEARN_USER", metavar="NAME", help="Your user name at the broker (default: operator)."
-        ),
-    ],
-    "password_file": Annotated[
-        str | None,
-        _connection_option(
-            envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File that contains your password for the broker."
-        ),
-    ],
-    "config": Annotated[
-        str | None,
-        _connection_option(
-            envvar="FOGLEARN_CONFIG",
-            metavar="FILE",
-            help="Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml).",
-        ),
-    ],
+    **{
+        key: Annotated[str | None, _connection_option(envvar=f"FOGLEARN_{key.upper()}", metavar=metavar, help=text)]
+        for key, (metavar, text) in _CONNECTION_SETTINGS.items()
+    },
     "timeout": Annotated[float, _connection_option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
 }
 _OUTPUT_OPTIONS: dict[str, Any] = {
@@ -123,8 +101,9 @@ class Session:
 
     def from_environment(self) -> Session:
         """Return the session with the connection's variables, for a command that has no options for them."""
-        keys = ("broker", "fleet", "user", "password_file", "config")
-        values: dict[str, Any] = {key: os.environ.get(f"FOGLEARN_{key.upper()}") or None for key in keys}
+        values: dict[str, Any] = {
+            key: os.environ.get(f"FOGLEARN_{key.upper()}") or None for key in _CONNECTION_SETTINGS
+        }
         return Session(self.out, **values)
 
     @property
@@ -187,7 +166,7 @@ def command(
     """
 
     def register(handler: Handler) -> Handler:
-        shared_options = {**(_CONNECTION_OPTIONS if connects else {}), **_OUTPUT_OPTIONS}
+        connection_options = _CONNECTION_OPTIONS if connects else {}
         signature = inspect.signature(handler, eval_str=True)
         handler_parameters = [
             parameter for parameter in signature.parameters.values() if parameter.annotation is not Session
@@ -203,16 +182,13 @@ def command(
             handler_parameters.insert(handler_parameters.index(signature.parameters["on"]), node_parameter)
         shared_parameters = [
             inspect.Parameter(key, keyword_only, default=_OPTION_DEFAULTS.get(key), annotation=annotation)
-            for key, annotation in shared_options.items()
+            for key, annotation in (connection_options | _OUTPUT_OPTIONS).items()
         ]
 
         @functools.wraps(handler)
         def run(**arguments: Any) -> None:
             out = Output(json=arguments.pop("json_"), debug=arguments.pop("debug"))
-            connection_arguments = {
-                key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS
-            }
-            session = Session(out, **connection_arguments)
+            session = Session(out, **{key: arguments.pop(key) for key in connection_options})
 
             def action() -> None:
                 if selects_nodes and (names := parse_node_names(arguments.pop("node"))):
@@ -224,10 +200,9 @@ def command(
                 raise typer.Exit(exit_code)
 
         # Typer builds the command's options from the signature and the annotations.
-        run.__signature__ = signature.replace(  # type: ignore[attr-defined]
-            parameters=[*(p.replace(kind=keyword_only) for p in handler_parameters), *shared_parameters]
-        )
-        run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
+        parameters = [*(p.replace(kind=keyword_only) for p in handler_parameters), *shared_parameters]
+        run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+        run.__annotations__ = {p.name: p.annotation for p in parameters}
         app.command(name, cls=LeafCommand, **options)(run)
         return handler
 
@@ -252,7 +227,7 @@ def run_reporting_errors(out: Output, action: Callable[[], None]) -> int:
         out.error(error, error.exit_code)
         return error.exit_code
     except KeyboardInterrupt as interrupt:
-        out.error(KeyboardInterrupt("interrupted" if not str(interrupt) else f"interrupted: {interrupt}"), 130)
+        out.error(KeyboardInterrupt(f"interrupted: {interrupt}" if str(interrupt) else "interrupted"), 130)
         return 130
     except BrokenPipeError:  # the reader has closed the pipe, as in `fogctl … | head`
         standard_streams.redirect_to_devnull(1)

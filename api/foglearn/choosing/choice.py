@@ -13,7 +13,7 @@ from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import DatasetSummary
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, printable
-from fog_learning.job.model_traits import KMEANS, RIDGE
+from fog_learning.job.model_traits import KMEANS, RIDGE, ModelTraits, traits_of
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.job.table_format import TableFormat
 
@@ -142,6 +142,10 @@ class Draft:
     """Whether a node's policy keeps the number of examples in each class secret."""
     has_scattered_class: bool = False
     """Whether a class has enough examples for a sum only on all nodes together."""
+
+    @property
+    def traits(self) -> ModelTraits:
+        return traits_of(self.model["name"])
 
 
 def names_text(names: Sequence[str], max_names: int = 6) -> str:

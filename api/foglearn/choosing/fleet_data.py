@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -21,6 +21,7 @@ from foglearn.choosing.local_data import BUILT_IN_LABELS, built_in_contents
 from foglearn.client import Client
 from foglearn.data_stats import summarise_tables
 from foglearn.datasets import missing_dataset_message
+from foglearn.long_work import Log
 
 POLL_S: Final = 0.2
 INSPECTION_TIMEOUT_S: Final = 120.0
@@ -31,7 +32,7 @@ def fleet_has_dataset(client: Client, name: str) -> bool:
     return any(name in node.datasets and not node.revoked for node in client.ask(ListNodes()).nodes)
 
 
-def survey_fleet(client: Client, name: str, select: NodeSelector, log: Callable[[str], None]) -> Survey:
+def survey_fleet(client: Client, name: str, select: NodeSelector, log: Log) -> Survey:
     """Return what the selected nodes have of a data set. Raise ConfigError if none of them can train on it."""
     all_nodes = [node for node in client.ask(ListNodes()).nodes if not node.revoked]
     read_table = partial(summarise_tables, client, name)
@@ -102,9 +103,7 @@ def _contents(details: NodeDetails, name: str) -> DatasetContents | None:
     return next((contents for contents in details.profile.contents if contents.name == name), None)
 
 
-def _await_details(
-    client: Client, name: str, nodes: Sequence[str], log: Callable[[str], None]
-) -> dict[str, NodeDetails]:
+def _await_details(client: Client, name: str, nodes: Sequence[str], log: Log) -> dict[str, NodeDetails]:
     """Return what the nodes have announced, once that covers the data set or the time is up."""
     deadline = client.now() + INSPECTION_TIMEOUT_S
     details = {node: client.ask(ReadNode(node)) for node in nodes}

@@ -39,6 +39,7 @@ from foglearn.files import fetch_into
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.job_polling import poll, require_finished
 from foglearn.jobfile import checked_spec
+from foglearn.long_work import Log
 from foglearn.loops import read_loop, submit_loop
 from foglearn.submission import serving_job, start_serving, submit
 
@@ -219,7 +220,7 @@ class DemoResult(Struct, frozen=True):
     after: Accuracies
 
 
-def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], None]) -> DemoResult:
+def run_loop_demo(folder: Path, agents: int, seed: int, log: Log) -> DemoResult:
     """Run the scenario with a coordinator and `agents` serving nodes, all as processes on this machine.
 
     Raise JobFailed if a process exits or no version is promoted.

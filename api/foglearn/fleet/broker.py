@@ -19,7 +19,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, Literal
@@ -70,7 +70,7 @@ class Broker:
     """The program and its address, for use in messages."""
     log: Path | None
     _process: subprocess.Popen[bytes]
-    _folder: tempfile.TemporaryDirectory[str] | None = field(default=None)
+    _folder: tempfile.TemporaryDirectory[str] | None = None
     fallback_notice: str = ""
     """Tells the user why the embedded broker runs although mosquitto is installed. It is empty otherwise."""
 
@@ -107,17 +107,13 @@ class Broker:
         for attempt in range(PORT_TRIES):
             chosen_port = port or free_port()
             command = _broker_command(kind, chosen_port, config, Path(folder.name), listener)
-            process = _spawn(command, log)
-            if reason := _wait_ready(process, chosen_port, tls):
-                _stop_process(process)
-                can_try_another_port = not port and attempt < PORT_TRIES - 1 and "ended" in reason
-                if not can_try_another_port:
+            try:
+                return replace(start_process(command, chosen_port, log, kind, tls), _folder=folder)
+            except Unreachable as error:
+                may_be_taken = not port and f"port {chosen_port} ended" in str(error)  # by another process, meanwhile
+                if not may_be_taken or attempt == PORT_TRIES - 1:
                     folder.cleanup()
-                    raise Unreachable(
-                        f"{kind} on port {chosen_port} {reason}{_format_log_tail(log)}{_apparmor_hint(kind, reason)}"
-                    )
-                continue  # another process took the port meanwhile
-            return cls(HOST, chosen_port, kind, f"{kind} on {HOST}:{chosen_port}", log, process, folder)
+                    raise
         raise AssertionError("unreachable")
 
     @classmethod
@@ -170,7 +166,7 @@ class Broker:
 def start_process(
     command: list[str], port: int, log: Path | None = None, name: str = "broker", tls: bool = False
 ) -> Broker:
-    """Start any other MQTT broker as a child process, and wait until it is ready.
+    """Start any MQTT broker as a child process, and wait until it is ready.
 
     `tls` and the errors are the same as in `Broker.start`.
     """

@@ -151,16 +151,17 @@ def write_fleet_folder(
         )
     conf = folder / "mosquitto.conf"
     previous = Listeners.from_conf(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
+    is_new = not (folder / COORDINATOR_FILE).exists()
+    coordinator_config = {} if is_new else _read_yaml(folder / COORDINATOR_FILE)
     if cluster_in(folder):
         if not hosts:
             raise ConfigError(f"{folder} is set up for RabbitMQ; leave --listen out")
-        coordinator_config = _read_yaml(folder / COORDINATOR_FILE)
         previous = Listeners(
             "", coordinator_config["broker"].get("port", 0), coordinator_config.get("password_port", 0)
         )
     listeners = _plan_listeners(previous, listen, plaintext, password_port)
-    if not addresses and previous.host == listeners.host and (folder / COORDINATOR_FILE).exists():
-        addresses = [_read_yaml(folder / COORDINATOR_FILE).get("broker", {}).get("host", HOST)]
+    if not addresses and previous.host == listeners.host and not is_new:
+        addresses = [coordinator_config.get("broker", {}).get("host", HOST)]
     addresses = [
         *(mosquitto.parse_listen_address(address)[0] for address in addresses),
         mosquitto.reachable_address(listeners.host),
@@ -180,7 +181,6 @@ def write_fleet_folder(
         )
     folder.mkdir(parents=True, exist_ok=True)
     member_files = _MemberFiles(folder, fleet, addresses[0], listeners)
-    is_new = not (folder / COORDINATOR_FILE).exists()
     new_members = [member for member in members if not member_files.has_credentials(member)]
     for member in new_members:
         member_files.add(member, plaintext == "open")
@@ -194,11 +194,11 @@ def write_fleet_folder(
     ]
     all_members = [Member(COORDINATOR, "coordinator")]
     all_members += [member for member in existing_members if member.name not in removed]
-    upgraded = []
-    if plaintext != "open":
-        for member in all_members:
-            if member.is_local and member_files.upgrade_to_certificate(member):
-                upgraded.append(member)
+    upgraded = [
+        member.name
+        for member in all_members
+        if plaintext != "open" and member.is_local and member_files.upgrade_to_certificate(member)
+    ]
     if plaintext == "close":
         member_files.close_plaintext(all_members)
     renewed = [
@@ -265,7 +265,7 @@ def write_fleet_folder(
         "unsealed": [
             member.file for member in all_members if not listeners.plain and member_files.is_insecure_node(member)
         ],
-        "upgraded": [member.name for member in upgraded],
+        "upgraded": upgraded,
         "renewed": renewed,
         "unrecorded": entries_to_add_by_hand,
         "removed": removed,
@@ -335,7 +335,7 @@ class _MemberFiles:
         )
 
     def is_insecure_node(self, member: Member) -> bool:
-        broker = _read_yaml(self._folder / member.file).get("broker", {})
+        broker = self._broker_section(member)
         return member.kind == "node" and "tls_cert" in broker and bool(broker.get("insecure"))
 
     def required_files(self, member: Member) -> list[str]:
@@ -376,7 +376,7 @@ class _MemberFiles:
     def close_plaintext(self, members: list[Member]) -> None:
         """Move devices to the TLS port, drop all other passwords, and remove `insecure` from all files but nodes'."""
         for member in members:
-            broker = _read_yaml(self._folder / member.file).get("broker", {})
+            broker = self._broker_section(member)
             broker.pop("insecure", None)
             if member.kind == "device":
                 self._replace_sections(
@@ -394,7 +394,7 @@ class _MemberFiles:
         """Point all member files at the RabbitMQ cluster, and return the coordinator's login for its management API."""
         hashes = {}
         for member in members:
-            broker = _read_yaml(self._folder / member.file).get("broker", {})
+            broker = self._broker_section(member)
             broker.pop("host", None)
             port = self._listeners.passwords if member.kind == "device" else self._listeners.certificates
             broker = {"hosts": [], **broker}  # makes `hosts` the first key
@@ -408,6 +408,9 @@ class _MemberFiles:
             {"dynamic_security": False, "password_port": self._listeners.passwords, "rabbitmq": section},
         )
         return config.convert(section, RabbitMQConfig, key="rabbitmq")
+
+    def _broker_section(self, member: Member) -> Any:
+        return _read_yaml(self._folder / member.file).get("broker", {})
 
     def _replace_sections(self, member: Member, sections: dict[str, Any]) -> None:
         file = self._folder / member.file

@@ -43,6 +43,7 @@ from foglearn.fleet.broker import Broker
 from foglearn.fleet.identities import Identities
 from foglearn.fleet.traffic_counter import TrafficCounter
 from foglearn.keys import read_key, write_new_key
+from foglearn.long_work import Log
 from foglearn.settings import Settings
 
 CLOUD_NODE: Final = "cloud-1"
@@ -156,10 +157,8 @@ class LocalFleet:
 
     def close(self) -> None:
         """End all processes of the fleet. Idempotent."""
-        for name in [name for name in self.processes if name != "spawner"]:
+        for name in sorted(self.processes, key=lambda name: name == "spawner"):  # that one goes last
             self.kill(name)
-        if "spawner" in self.processes:
-            self.kill("spawner")
         for counter in self.traffic_counters.values():
             counter.close()
         self.traffic_counters.clear()
@@ -204,6 +203,13 @@ class LocalFleet:
                 self.fleet, BrokerConfig(host=broker.host, port=broker.port), site
             )
 
+    def traffic(self) -> dict[str, Any]:
+        """Return the bytes through each broker, and those of a site's own traffic that were seen at another."""
+        return {
+            "broker_bytes": {name: dict(counter.bytes) for name, counter in self.traffic_counters.items()},
+            "stray_bytes": sum(counter.stray_bytes for counter in self.traffic_counters.values()),
+        }
+
     def restart_broker(self) -> None:
         """Kill the cloud's broker if it is running, and start it again on the same port."""
         assert self.broker is not None, "the fleet is not started"
@@ -220,18 +226,18 @@ class LocalFleet:
     def client(self, timeout_s: float = 10.0) -> Client:
         return Client(self._settings, timeout_s=timeout_s)
 
-    def client_without_timeout(self, log: Callable[[str], None]) -> Client:
+    def client_without_timeout(self, log: Log) -> Client:
         """Return a client that waits as long as all processes of the fleet are alive, however slow the machine is.
 
         Its requests raise JobFailed if a process exits. `log` receives a periodic message while the coordinator is
         silent.
         """
-        throttled_log = _ThrottledLog(log)
+        throttled_log = _throttled(log)
 
         def watchdog(silent_s: float) -> None:
             self.check_alive()
             if silent_s >= LOG_INTERVAL_S:
-                throttled_log.log(
+                throttled_log(
                     f"no answer from the coordinator for {silent_s:.0f} s; "
                     f"its process is still running{self._disk_full_hint()}"
                 )
@@ -300,10 +306,8 @@ class LocalFleet:
         config |= self._agent_options | options
         if data := os.environ.get("FOGLEARN_DATA"):
             # The subfolder DATASET/NODE stands in for the part of a data set that is on that node's own disk.
-            node_folders = [
-                folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)
-            ]
-            node_datasets = {folder.parent.name: str(folder) for folder in node_folders}
+            folders = Path(data).expanduser().absolute().glob(f"*/{node}")
+            node_datasets = {folder.parent.name: str(folder) for folder in folders if is_id(folder.parent.name)}
             config["datasets"] = {**node_datasets, **config.get("datasets", {})}
         config["policy"] = {
             "modules": {"keys": [public_key_line(read_key(self.signing_key))]},
@@ -407,7 +411,7 @@ class LocalFleet:
         return ""
 
     def wait_for_nodes(
-        self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None
+        self, client: Client, count: int, timeout_s: float = 60.0, note: Log = lambda text: None
     ) -> None:
         """Wait until `count` nodes are online and the spawner is ready.
 
@@ -419,7 +423,7 @@ class LocalFleet:
             Unreachable: The coordinator still does not answer after `timeout_s`.
         """
         deadline = time.monotonic() + timeout_s
-        throttled_log = _ThrottledLog(note)
+        throttled_log = _throttled(note)
         while True:
             unreachable_error = None
             online = set[str]()
@@ -436,10 +440,10 @@ class LocalFleet:
                 missing_processes.append("spawner, which imports torch")
             missing = ", ".join(missing_processes)
             if time.monotonic() > deadline:
-                if unreachable_error is not None:
-                    raise unreachable_error
-                raise TimedOut(f"{len(online)} of {count} nodes are online after {timeout_s:.0f} s; missing: {missing}")
-            throttled_log.log(f"still starting: {missing}{self._disk_full_hint()}")
+                raise unreachable_error or TimedOut(
+                    f"{len(online)} of {count} nodes are online after {timeout_s:.0f} s; missing: {missing}"
+                )
+            throttled_log(f"still starting: {missing}{self._disk_full_hint()}")
             time.sleep(0.1)
 
 
@@ -456,17 +460,17 @@ def raise_open_file_limit(count: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
 
 
-class _ThrottledLog:
-    """Passes on at most one message every LOG_INTERVAL_S, and none during the first interval."""
+def _throttled(log: Log) -> Log:
+    """Pass on at most one message every LOG_INTERVAL_S, and none during the first interval."""
+    next_log_at = time.monotonic() + LOG_INTERVAL_S
 
-    def __init__(self, log: Callable[[str], None]) -> None:
-        self._log = log
-        self._next_log_at = time.monotonic() + LOG_INTERVAL_S
+    def throttled_log(text: str) -> None:
+        nonlocal next_log_at
+        if (now := time.monotonic()) >= next_log_at:
+            next_log_at = now + LOG_INTERVAL_S
+            log(text)
 
-    def log(self, text: str) -> None:
-        if (now := time.monotonic()) >= self._next_log_at:
-            self._next_log_at = now + LOG_INTERVAL_S
-            self._log(text)
+    return throttled_log
 
 
 def _is_short_lived(process: psutil.Process) -> bool:

@@ -17,6 +17,7 @@ import contextlib
 import copy
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path as FilePath
 from typing import Any, Final, TypeVar, cast
@@ -49,6 +50,13 @@ class Document:
     """For each overridden key, the command-line option that gave its value."""
     number_literals: dict[KeyPath, str] = field(default_factory=dict)
     """For each key whose value is a number, that number as it was written, in case the key takes text (`1.10`)."""
+
+    def with_overrides(self, option: str, values: Mapping[str, Any]) -> Document:
+        """Apply `with_override` to each of these dotted keys, in order."""
+        document = self
+        for key, value in values.items():
+            document = document.with_override(option, key, value)
+        return document
 
     def with_override(self, option: str, key: str, value: Any) -> Document:
         """Return a copy with another value at a key, adding any sections that are missing.

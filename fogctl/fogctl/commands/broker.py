@@ -11,12 +11,14 @@ import os
 import shlex
 import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
 from fog_common.errors import ConfigError, explain_os_error
+from fog_common.grouping import grouped
 from fog_common.ids import CLOUD_SITE, TIERS, validate_id
 from fog_common.wire.api.access_control import OPERATOR_ROLES
 from fog_common.wire.api.requests import ReadRevocationList
@@ -95,7 +97,6 @@ def init(
         COORDINATOR_FILE,
         DEFAULT_FLEET,
         Member,
-        PlaintextMode,
         cluster_in,
         fleet_in,
         members_in,
@@ -145,17 +146,12 @@ def init(
     members = [Member("coordinator", "coordinator"), *operators, *nodes, *map(_parse_device, device or [])]
     if not cluster_hosts:
         _check_mosquitto_can_enter(out)
-    plaintext_action: PlaintextMode = "keep"
-    if insecure:
-        plaintext_action = "open"
-    elif close_plain:
-        plaintext_action = "close"
     setup = write_fleet_folder(
         out,
         listen,
         fleet,
         members,
-        plaintext=plaintext_action,
+        plaintext="open" if insecure else "close" if close_plain else "keep",
         password_port=password_port,
         addresses=address or (),
         sites=dict(map(_parse_site, site or [])),
@@ -315,8 +311,8 @@ def _check_mosquitto_can_enter(folder: Path) -> None:
         )
 
 
-def _setup_instructions(setup: dict[str, Any]) -> list[str]:
-    """Return the shell commands for each machine, in the order in which they should be run.
+def _setup_instructions(setup: dict[str, Any]) -> Iterator[str]:
+    """Yield the shell commands for each machine, in the order in which they should be run.
 
     `setup` describes what was written, and is also the output of --json. Its less obvious keys are:
 
@@ -335,96 +331,81 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
     """
     from foglearn.fleet import config_edits
 
-    config_files = {member["name"]: shlex.quote(member["file"]) for member in setup["members"]}
-    extra_files = {member["name"]: shlex.join(member["needs"]) for member in setup["members"]}
-    lines = [f"# {line}" for line in setup.get("installed", ())] or _start_instructions(setup, config_files)
-    for member in setup["members"]:
-        if member["kind"] != "operator":
-            continue
-        name = member["name"]
-        heading = f"# operator {name}, who may {ROLE_DESCRIPTIONS[member['role']]}"
-        if "installed" in setup:
-            lines.append(f"{heading}: {config_files[name]} {extra_files[name]}")
-        else:
-            copy_command = f"mkdir -p ~/.config/foglearn && cp {config_files[name]} ~/.config/foglearn/fogctl.yaml"
-            if extra_files[name]:
-                copy_command += f" && cp {extra_files[name]} ~/.config/foglearn/"
-            lines += ["", heading, copy_command, "fogctl doctor"]
-    for member in setup["members"]:
-        if member["kind"] == "node" and member["tier"] != "cloud":
-            lines += ["", f"# node {member['name']} ({member['tier']}, site {member['site']}): copy it there"]
-            lines += [
-                f"scp {shlex.join([member['file'], *member['needs']])} {member['name']}:",
-                f"# on {member['name']}: the agent",
-            ]
-            lines += [f"fog-agent run --config ~/{Path(member['file']).name}"]
-    for member in setup["members"]:
-        if member["kind"] == "device":
-            lines += [
-                "",
-                (
-                    f"# device {member['name']} (site {member['site']}): "
-                    f"its port, user and password are in {member['file']}"
-                ),
-            ]
-            lines += [f"#{line}" for line in topic_lines(setup["fleet"], member["name"], member["site"])]
     coordinator, *others = setup["members"]
+    by_kind = grouped((member["kind"], member) for member in others)
+    yield from [f"# {line}" for line in setup.get("installed", ())] or _start_instructions(setup)
+    for member in by_kind.get("operator", ()):
+        heading = f"# operator {member['name']}, who may {ROLE_DESCRIPTIONS[member['role']]}"
+        config_file, extra_files = shlex.quote(member["file"]), shlex.join(member["needs"])
+        if "installed" in setup:
+            yield f"{heading}: {config_file} {extra_files}"
+        else:
+            copy_command = f"mkdir -p ~/.config/foglearn && cp {config_file} ~/.config/foglearn/fogctl.yaml"
+            if extra_files:
+                copy_command += f" && cp {extra_files} ~/.config/foglearn/"
+            yield from ("", heading, copy_command, "fogctl doctor")
+    for member in by_kind.get("node", ()):
+        if member["tier"] != "cloud":
+            name = member["name"]
+            yield from ("", f"# node {name} ({member['tier']}, site {member['site']}): copy it there")
+            yield f"scp {shlex.join([member['file'], *member['needs']])} {name}:"
+            yield f"# on {name}: the agent"
+            yield f"fog-agent run --config ~/{Path(member['file']).name}"
+    for member in by_kind.get("device", ()):
+        yield ""
+        yield f"# device {member['name']} (site {member['site']}): its port, user and password are in {member['file']}"
+        yield from (f"#{line}" for line in topic_lines(setup["fleet"], member["name"], member["site"]))
     new_members = [member for member in others if member["new"]]
     if setup["unrecorded"]:
-        lines += [
-            "",
-            (
-                f"# {coordinator['file']} lacks these lines; "
-                "add them, and restart the coordinator (see `fogctl docs coordinator`)"
-            ),
-        ]
+        yield ""
+        yield (
+            f"# {coordinator['file']} lacks these lines; "
+            "add them, and restart the coordinator (see `fogctl docs coordinator`)"
+        )
         for section, entries in setup["unrecorded"].items():
-            lines += [f"{section}:", *(f"  {line}" for line in config_edits.format_entries(entries))]
+            yield f"{section}:"
+            yield from (f"  {line}" for line in config_edits.format_entries(entries))
     elif new_members and not coordinator["new"] and "installed" not in setup:
         needs_restart = any(
             member["kind"] == "operator" or (member["kind"] == "device" and setup["rabbitmq"]) for member in new_members
         )
-        lines += [
-            "",
-            (
-                "# if the coordinator is already running, "
-                f"restart it{'' if needs_restart else ', or admit the new ones at once'}"
-            ),
-        ]
+        yield ""
+        yield (
+            "# if the coordinator is already running, "
+            f"restart it{'' if needs_restart else ', or admit the new ones at once'}"
+        )
         if not needs_restart:
             for member in new_members:
                 if member["kind"] == "device":
                     admit_command = f"device add {member['name']}"
                 else:
                     admit_command = f"node set {member['name']} --tier {member['tier']}"
-                lines.append(f"fogctl {admit_command} --site {member['site']}")
+                yield f"fogctl {admit_command} --site {member['site']}"
     for name in setup["removed"]:
-        lines += [
-            "",
-            (
-                f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; "
-                f"--operator {name}:ROLE would restore them"
-            ),
-        ]
-    return [*lines, *_next_steps(setup)]
+        yield ""
+        yield (
+            f"# {name} is not under `operators:` in {coordinator['file']}, and has no rights; "
+            f"--operator {name}:ROLE would restore them"
+        )
+    yield from _next_steps(setup)
 
 
-def _start_instructions(setup: dict[str, Any], config_files: dict[str, str]) -> list[str]:
-    is_first_run = setup["members"][0]["new"]  # the first member is the coordinator
-    restart_hint = "" if is_first_run else "; if it is already running, restart it, and its clients will reconnect"
-    lines = [f"# {line}" for line in setup["apparmor"]]
-    lines += _cluster_start_instructions(setup["rabbitmq"]) or [
+def _start_instructions(setup: dict[str, Any]) -> Iterator[str]:
+    coordinator, *others = setup["members"]
+    restart_hint = (
+        "" if coordinator["new"] else "; if it is already running, restart it, and its clients will reconnect"
+    )
+    yield from (f"# {line}" for line in setup["apparmor"])
+    yield from _cluster_start_instructions(setup["rabbitmq"]) or (
         f"# on this machine: the broker{restart_hint}",
         shlex.join(setup["start"]),
         "",
-    ]
-    lines += ["# on this machine, in other terminals"]
-    for member in setup["members"]:
-        if member["kind"] == "coordinator":
-            lines.append(f"fog-coordinator run --config {config_files[member['name']]}")
-        elif member["tier"] == "cloud":
-            lines.append(f"fog-agent run --config {config_files[member['name']]}")
-    return lines
+    )
+    yield "# on this machine, in other terminals"
+    yield f"fog-coordinator run --config {shlex.quote(coordinator['file'])}"
+    for member in others:
+        if member["tier"] == "cloud":
+            yield f"fog-agent run --config {shlex.quote(member['file'])}"
 
 
 def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
@@ -445,46 +426,38 @@ def _cluster_start_instructions(nodes: list[dict[str, str]]) -> list[str]:
     return lines
 
 
-def _next_steps(setup: dict[str, Any]) -> list[str]:
+def _next_steps(setup: dict[str, Any]) -> Iterator[str]:
     from foglearn.fleet.site_folder import SITE_FOLDER
 
     ports = setup["ports"]
-    lines = []
-    if setup["missing_plugin"]:
-        lines += [
-            "",
-            (
-                f"# {setup['missing_plugin']} is missing: "
-                "install mosquitto 2 with its plugin for dynamic security, and run this again"
-            ),
-        ]
+    if plugin := setup["missing_plugin"]:
+        yield ""
+        yield f"# {plugin} is missing: install mosquitto 2 with its plugin for dynamic security, and run this again"
     for site in setup["sites"]:
-        lines += ["", f"# site {site['site']}: its nodes name {site['host']} as broker.host"]
-        lines += [f"scp -r {shlex.quote(site['folder'])} {site['host']}:", f"# on {site['host']}: the site's broker"]
-        lines += [
-            f"sudo install -D -o mosquitto -m 600 -t {SITE_FOLDER} {Path(site['folder']).name}/*",
-            f"sudo mosquitto -c {SITE_FOLDER}/mosquitto.conf",
-        ]
+        host = site["host"]
+        yield from ("", f"# site {site['site']}: its nodes name {host} as broker.host")
+        yield f"scp -r {shlex.quote(site['folder'])} {host}:"
+        yield f"# on {host}: the site's broker"
+        yield f"sudo install -D -o mosquitto -m 600 -t {SITE_FOLDER} {Path(site['folder']).name}/*"
+        yield f"sudo mosquitto -c {SITE_FOLDER}/mosquitto.conf"
     if setup["upgraded"] and "installed" not in setup:
-        lines += ["", f"# now with certificates: {', '.join(setup['upgraded'])}; restart the broker first, then these"]
+        yield ""
+        yield f"# now with certificates: {', '.join(setup['upgraded'])}; restart the broker first, then these"
     if setup["renewed"]:
-        lines += ["", f"# renewed certificates: {', '.join(setup['renewed'])}"]
-        lines += ["# restart the coordinator if it is one of them; an operator on another machine needs the new .crt"]
+        yield from ("", f"# renewed certificates: {', '.join(setup['renewed'])}")
+        yield "# restart the coordinator if it is one of them; an operator on another machine needs the new .crt"
     if setup["unsealed"]:
-        unsealed_files = ", ".join(setup["unsealed"])
-        lines += [
-            "",
-            (
-                "# when the jobs that are not sealed have ended: remove `insecure: true` "
-                f"from {unsealed_files} and the other nodes' files, and restart them"
-            ),
-        ]
+        yield ""
+        yield (
+            "# when the jobs that are not sealed have ended: remove `insecure: true` "
+            f"from {', '.join(setup['unsealed'])} and the other nodes' files, and restart them"
+        )
     if ports["plain"]:
         if ports["certificates"]:
             advice = "when all nodes have certificates, run this again with --close-plain"
         else:
             advice = "without --insecure it gets TLS"
-        lines += ["", f"# port {ports['plain']} is plain text, and jobs are not sealed; {advice}"]
+        yield from ("", f"# port {ports['plain']} is plain text, and jobs are not sealed; {advice}")
     if ports["certificates"]:
-        lines += ["", "# each further node: `fogctl enroll NAME --tier edge --site home` prints the line to type there"]
-    return lines
+        yield ""
+        yield "# each further node: `fogctl enroll NAME --tier edge --site home` prints the line to type there"

@@ -360,19 +360,19 @@ def _train(out: Output, fleet: LocalFleet, spec: dict[str, Any], details: bool) 
         raise _with_withheld_details(error, fleet) from None
     assert fleet.broker is not None
     broker_name = fleet.broker.name
-    broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
-    stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
+    traffic = fleet.traffic()
     data = summary_json(status, broker_name, len(fleet.agents))
     if status.report:
         data.setdefault("report", reply_to_json(status.report))  # a Learner's metric may have this name
     if notes := _with_withheld_notes(status, fleet).notes:
         data["notes"] = list(notes)
     summary = training_summary_lines(status, details, next_command="", extra_rows=[("broker", broker_name)])
-    lines = ["", *summary, *broker_traffic_lines(broker_bytes)]
-    if broker_bytes:
-        data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
+    lines = ["", *summary, *broker_traffic_lines(traffic["broker_bytes"])]
+    if fleet.traffic_counters:
+        data |= traffic
         lines.append(
-            f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker"
+            f"{traffic['stray_bytes']} bytes of a site's own traffic (d2d, broadcasts within the site) "
+            "were seen at another broker"
         )
     return data, lines
 
@@ -440,13 +440,12 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
     available_text = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in node_locations.items())
     if unknown := sorted(set(names) - node_locations.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {available_text}")
-    matching_nodes = []
-    for name, (tier, site) in node_locations.items():
-        tier_matches = not tiers or tier in tiers
-        site_matches = not sites or site in sites
-        is_selected = name in names if names else tier_matches  # names take the place of tiers
-        if is_selected and site_matches:
-            matching_nodes.append(name)
+    matching_nodes = [
+        name
+        for name, (tier, site) in node_locations.items()
+        if (name in names if names else not tiers or tier in tiers)  # names take the place of tiers
+        and (not sites or site in sites)
+    ]
     if not matching_nodes:
         raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")
     if count is not None and count > len(matching_nodes):
@@ -507,10 +506,7 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "nodes": nodes,
         "wall_s": status.wall_s,
         "bytes": {plane: status_json["bytes"][plane] for plane in ("up", "down", "cast", "d2d", "ideal")},
-        "byte_parts": status_json["byte_parts"],
-        "step_bytes": status_json["step_bytes"],
-        "energy_j": status_json["energy_j"],
-        "sources": status_json["sources"],
+        **{key: status_json[key] for key in ("byte_parts", "step_bytes", "energy_j", "sources")},
         **{key: status_json[key] for key in optional_keys if status_json.get(key)},
         **({"baseline": status_json["baseline"]} if has_baseline else {}),
         "broker": broker,

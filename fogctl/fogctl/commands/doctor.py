@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -54,78 +54,6 @@ MAX_NODES_NAMED: Final = 3
 """The most nodes that one line lists by name."""
 
 
-class ClockFinding(NamedTuple):
-    """One result of the comparison, which `fogctl doctor` turns into a `Check`."""
-
-    state: str
-    """One of "ok", "warning" and "failed"."""
-    message: str
-    remedy: str = ""
-
-
-def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
-    """Yield a finding on this machine and the coordinator, then one for each group of nodes with a wrong clock.
-
-    `now` is this machine's Unix time when `pong` arrived. If it differs from the coordinator's time, the clock that
-    more nodes agree with is taken to be right. In a tie, that is this machine's.
-
-    The `Pong` has the coordinator's time (`now`) and the seconds by which each online node is ahead of it (`clocks`).
-    """
-    coordinator_offset_s = pong.now - now
-    agree_with_coordinator = {
-        node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s) <= MAX_CLOCK_SKEW_S
-    }
-    agree_with_us = {
-        node
-        for node, node_offset_s in pong.clocks.items()
-        if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S
-    }
-    reference_offset_s = 0.0  # how far the clock that is taken to be right is ahead of the coordinator's
-    if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
-        nodes_text = f" and {_node_count_text(len(agree_with_coordinator))}" if agree_with_coordinator else ""
-        yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")
-    elif len(agree_with_coordinator) > len(agree_with_us):
-        message = (
-            f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and "
-            f"{_node_count_text(len(agree_with_coordinator))}, which say {format_utc(pong.now)}"
-        )
-        yield ClockFinding(
-            "warning",
-            message,
-            f"set this machine's clock {NTP_HINT}, unless {format_utc(now)} is right; then set the others",
-        )
-    else:
-        reference_offset_s = -coordinator_offset_s
-        nodes_text = f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else ""
-        message = (
-            f"the coordinator's clock says {format_utc(pong.now)}, "
-            f"{format_clock_skew(coordinator_offset_s)} this machine{nodes_text}"
-        )
-        remedy = (
-            f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: "
-            "certificates follow the coordinator's, which needs no restart"
-        )
-        yield ClockFinding("failed" if abs(coordinator_offset_s) >= DAY_S else "warning", message, remedy)
-    nodes_by_offset: dict[str, list[str]] = {}
-    for node, node_offset_s in sorted(pong.clocks.items()):
-        if abs(node_offset_s - reference_offset_s) > MAX_CLOCK_SKEW_S:
-            offset_text = format_clock_skew(node_offset_s - reference_offset_s)
-            nodes_by_offset.setdefault(offset_text, []).append(node)
-    for offset_text, names in nodes_by_offset.items():
-        node_list = format_list(names, MAX_NODES_NAMED)
-        message = f"{node_list}: {offset_text} {'this machine' if reference_offset_s else 'the coordinator'}"
-        yield ClockFinding(
-            "warning",
-            message,
-            f"set the clock there {NTP_HINT}: "
-            "jobs do not need it, but logs and the check of the broker's certificate do",
-        )
-
-
-def _node_count_text(count: int) -> str:
-    return format_count(count, "node")
-
-
 @dataclass(frozen=True, slots=True)
 class Check:
     """The result of one check.
@@ -140,6 +68,61 @@ class Check:
     do: str = ""
     exit_code: int = 1
     """The code with which fogctl exits if this is the first check that failed."""
+
+
+def compare_clocks(pong: Pong, now: float) -> Iterator[Check]:
+    """Yield a finding on this machine and the coordinator, then one for each group of nodes with a wrong clock.
+
+    `now` is this machine's Unix time when `pong` arrived. If it differs from the coordinator's time, the clock that
+    more nodes agree with is taken to be right. In a tie, that is this machine's.
+
+    The `Pong` has the coordinator's time (`now`) and the seconds by which each online node is ahead of it (`clocks`).
+    """
+    coordinator_offset_s = pong.now - now
+    agree_with_coordinator = sum(abs(offset_s) <= MAX_CLOCK_SKEW_S for offset_s in pong.clocks.values())
+    agree_with_us = sum(abs(offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S for offset_s in pong.clocks.values())
+    reference_offset_s = 0.0  # how far the clock that is taken to be right is ahead of the coordinator's
+    if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
+        nodes_text = f" and {format_count(agree_with_coordinator, 'node')}" if agree_with_coordinator else ""
+        yield Check("clocks", "ok", f"this machine agrees with the coordinator{nodes_text}")
+    elif agree_with_coordinator > agree_with_us:
+        message = (
+            f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and "
+            f"{format_count(agree_with_coordinator, 'node')}, which say {format_utc(pong.now)}"
+        )
+        yield Check(
+            "clocks",
+            "warning",
+            message,
+            f"set this machine's clock {NTP_HINT}, unless {format_utc(now)} is right; then set the others",
+        )
+    else:
+        reference_offset_s = -coordinator_offset_s
+        nodes_text = f" and {format_count(agree_with_us, 'node')}" if agree_with_us else ""
+        message = (
+            f"the coordinator's clock says {format_utc(pong.now)}, "
+            f"{format_clock_skew(coordinator_offset_s)} this machine{nodes_text}"
+        )
+        remedy = (
+            f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: "
+            "certificates follow the coordinator's, which needs no restart"
+        )
+        yield Check("clocks", "failed" if abs(coordinator_offset_s) >= DAY_S else "warning", message, remedy)
+    nodes_by_offset: dict[str, list[str]] = {}
+    for node, node_offset_s in sorted(pong.clocks.items()):
+        if abs(node_offset_s - reference_offset_s) > MAX_CLOCK_SKEW_S:
+            offset_text = format_clock_skew(node_offset_s - reference_offset_s)
+            nodes_by_offset.setdefault(offset_text, []).append(node)
+    for offset_text, names in nodes_by_offset.items():
+        node_list = format_list(names, MAX_NODES_NAMED)
+        message = f"{node_list}: {offset_text} {'this machine' if reference_offset_s else 'the coordinator'}"
+        yield Check(
+            "clocks",
+            "warning",
+            message,
+            f"set the clock there {NTP_HINT}: "
+            "jobs do not need it, but logs and the check of the broker's certificate do",
+        )
 
 
 class Unwell(FogError):
@@ -195,14 +178,8 @@ def check_machine() -> Iterator[Check]:
         ", ".join(installed),
         f"pip install {' '.join(missing)}" if missing else "",
     )
-    if find_spec("torch") is None:
-        yield Check(
-            "torch",
-            "ok",
-            "not installed; sensors and serving need none, and `fogctl docs install` says what does",
-        )
-    else:
-        yield Check("torch", "ok", version("torch"))
+    no_torch = "not installed; sensors and serving need none, and `fogctl docs install` says what does"
+    yield Check("torch", "ok", version("torch") if find_spec("torch") else no_torch)
     path = shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/sbin")
     yield Check(
         "mosquitto",
@@ -305,7 +282,7 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
         return
     started_at = time.monotonic()
     own_echo = client.send_echo("own")
-    arrival_times = client.wait_for_echoes({own_echo}, required_ids={own_echo}, timeout_s=client.timeout_s)
+    arrival_times = client.wait_for_echo(own_echo, client.timeout_s)
     if own_echo not in arrival_times:
         yield Check(
             "round trip",
@@ -318,7 +295,7 @@ def _check_messaging(client: Client, anonymous: bool) -> Iterator[Check]:
     yield Check("round trip", "ok", f"{round_trip_s * 1000:.1f} ms")
     size_check = _check_message_size(client)  # first, because the broker may disconnect a client that forges
     forged_echo = client.send_echo("forged", sender="doctor-forged")
-    if client.wait_for_echoes({forged_echo}, required_ids={forged_echo}, timeout_s=round_trip_s + GRACE_PERIOD_S):
+    if forged_echo in client.wait_for_echo(forged_echo, round_trip_s + GRACE_PERIOD_S):
         message = "anybody may send in anybody's name" if anonymous else "a message in another's name was delivered"
         yield Check(
             "access list",
@@ -343,15 +320,9 @@ def _check_message_size(client: Client) -> Check:
             long_echo = client.send_echo("long", padding_bytes=size - ECHO_OVERHEAD_BYTES)
         except TooLarge as error:
             return Check("message size", "ok", f"up to {error.limit_bytes} B, as the broker announces")
-        short_echo = client.send_echo("short")
-        arrival_times = client.wait_for_echoes(
-            {long_echo, short_echo}, required_ids={short_echo}, timeout_s=client.timeout_s
-        )
+        arrival_times = client.wait_for_echo(client.send_echo("short"), client.timeout_s)
         # Some brokers reorder messages, so the long one gets a little more time.
-        has_arrived = long_echo in arrival_times or client.wait_for_echoes(
-            {long_echo}, required_ids={long_echo}, timeout_s=GRACE_PERIOD_S
-        )
-        if has_arrived:
+        if long_echo in arrival_times or long_echo in client.wait_for_echo(long_echo, GRACE_PERIOD_S):
             if size == MAX_PROBE_BYTES:
                 return Check("message size", "ok", f"{size // 1024} KiB pass")
             return Check("message size", "warning", payload_limit_warning(size))
@@ -402,15 +373,14 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             "admit their nodes if they wait for that, or restore a backup, or end these jobs: see `fogctl docs upgrade`"
         )
         yield Check("coordinator", "warning", "; ".join(reply.unknown), hint)
-    unrestricted_sections = reply.open  # missing from the coordinator's configuration, so that anybody is trusted
-    if unrestricted_sections:
+    if reply.open:  # the sections that the coordinator's configuration lacks, so that anybody is trusted
         consequences = {
             "nodes": "every node is admitted as it announces itself, and may run any task",
             "operators": "every operator may do everything",
         }
         message = (
-            f"its configuration has no {' and no '.join(f'`{name}:`' for name in unrestricted_sections)}: "
-            f"{'; '.join(consequences[name] for name in unrestricted_sections)}"
+            f"its configuration has no {' and no '.join(f'`{name}:`' for name in reply.open)}: "
+            f"{'; '.join(consequences[name] for name in reply.open)}"
         )
         yield Check(
             "trust",
@@ -425,7 +395,7 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
             reply.disk,
             "the coordinator notices by itself when it can store again; see `fogctl docs coordinator`",
         )
-    yield from (Check("clocks", *finding) for finding in compare_clocks(reply, time.time()))
+    yield from compare_clocks(reply, time.time())
     for problem in reply.troubles:
         if problem != reply.disk:
             yield Check("journal" if problem.startswith("the journal's database") else "node", "warning", problem)

@@ -123,14 +123,14 @@ def export(
         is_plain = "float32" in to_export and not (on or sets)
         if is_plain and coordinator_exports(client, version, session.out.note, at_most):
             to_export.remove("float32")
-        specs = {
-            name: _export_job_spec(client, version, name, on or (), sets, learner_override)
+        specs = [
+            _export_job_spec(client, version, name, on or (), sets, learner_override)
             for name in to_export
             if exported_on_node or has_side_heads or name != "float32"
-        }
+        ]
         if not exported_on_node:  # the coordinator writes the float32 export, or says why it cannot
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
-        for spec in specs.values():
+        for spec in specs:
             # Submit the job, and wait for it for up to `at_most` seconds.
             run_export(client, spec, session.out.note, at_most)
         reply = client.ask(ReadModel(version.ref))
@@ -266,8 +266,8 @@ def override_learner(
             f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; "
             "give the job's folder"
         )
-    section_without_archive = {key: value for key, value in section.items() if key != "shipped"}
-    return section_without_archive | {"project": str(folder.resolve())}
+    section.pop("shipped", None)
+    return section | {"project": str(folder.resolve())}
 
 
 def _read_learner_section(job_file: Path) -> dict[str, Any]:

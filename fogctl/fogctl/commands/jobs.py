@@ -376,9 +376,8 @@ def follow_to_end(
 
 def _note_cell(job: JobSummary) -> str:
     """Return the job's status line without the state and the round, which have their own columns."""
-    urls = []
-    if job.serving is not None:
-        urls = list(dict.fromkeys(server.url for server in job.serving.nodes if server.url))
+    servers = job.serving.nodes if job.serving else ()
+    urls = dict.fromkeys(server.url for server in servers if server.url)
     if urls:
         note = f"{job.line}; {', '.join(urls)}"
     else:

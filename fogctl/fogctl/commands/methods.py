@@ -63,20 +63,16 @@ def show(session: Session, name: str = argument("NAME", "A method that `fogctl m
         "root": method.root,
         "roles": roles,
         "keys": keys,
+        "sections": list(method.sections),
+        "headline": primary_metrics,
     }
-    data |= {"sections": list(method.sections), "headline": primary_metrics}
-    placement_texts = dict(_TRAINING_PLACEMENT_TEXTS)
+    placements = dict(_SERVING_PLACEMENT_TEXTS if method.serves else _TRAINING_PLACEMENT_TEXTS)
     if not method.reads_data:
-        placement_texts["slot"] = _SERVING_PLACEMENT_TEXTS["slot"]
-    role_rows = []
-    for role in method.roles:
-        if method.serves:
-            placement = _SERVING_PLACEMENT_TEXTS[role.bound]
-        else:
-            placement = placement_texts[role.bound]
-            if role.name == method.root:
-                placement += ", the root"
-        role_rows.append((role.name, placement))
+        placements["slot"] = _SERVING_PLACEMENT_TEXTS["slot"]
+    role_rows = [
+        (role.name, placements[role.bound] + (", the root" if role.name == method.root and not method.serves else ""))
+        for role in method.roles
+    ]
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
     lines += ["  " + line for line in align_columns(role_rows)]
     if primary_metrics:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Final, get_args
 
 import typer
 from msgspec import UNSET, Struct
@@ -119,7 +119,7 @@ def list_(session: Session) -> None:
 def show(session: Session, node: NodeArgument) -> None:
     """Show a node's profile, workers and measurements."""
     reply = session.ask(ReadNode(node))
-    session.out.result(reply, list(node_detail_lines(reply)))
+    session.out.result(reply, node_detail_lines(reply))
 
 
 @command(app, "drain")
@@ -191,7 +191,9 @@ def set_(
     new_labels = dict(map(_parse_label, label or ()))
     settings = SetNode("", tier, site, granted_rights, withdrawn_rights, new_labels or UNSET, removed_labels or UNSET)
     if link:
-        settings = replace(settings, link=_parse_link_kind(link))
+        if link not in get_args(LinkKind):
+            raise ConfigError(f"--link: expected metered or normal, got {link!r}")
+        settings = replace(settings, link=link)
     with session.client() as client:
 
         def set_node(name: str) -> tuple[Struct, str]:
@@ -327,12 +329,6 @@ def _parse_label(text: str) -> tuple[str, str]:
     return validate_id(key, "--label"), value
 
 
-def _parse_link_kind(text: str) -> LinkKind:
-    if text not in get_args(LinkKind):
-        raise ConfigError(f"--link: expected metered or normal, got {text!r}")
-    return cast(LinkKind, text)
-
-
 def _format_date(unix_time: float | None) -> str:
     return "-" if unix_time is None else time.strftime("%Y-%m-%d", time.gmtime(unix_time))
 
@@ -349,60 +345,56 @@ def _parse_rights(option: str, names: list[str] | None) -> tuple[Right, ...]:
     return config.convert(names or [], tuple[Right, ...], key=option)
 
 
-def node_detail_lines(reply: NodeDetails) -> list[str]:
-    """Return the lines of `fogctl node show`."""
+def node_detail_lines(reply: NodeDetails) -> Iterator[str]:
+    """Yield the lines of `fogctl node show`."""
     from fogctl.show.links import link_lines
     from fogctl.show.servers import provider_text
     from fogctl.show.source_states import source_notes, source_summary
 
-    lines = [
-        f"{reply.node}: {reply.state}, tier {reply.tier}, site {reply.site}{', draining' if reply.draining else ''}",
+    yield f"{reply.node}: {reply.state}, tier {reply.tier}, site {reply.site}{', draining' if reply.draining else ''}"
+    yield (
         f"  {reply.cores} cores, "
         f"{format_bytes(reply.memory_bytes or None)} memory ({format_bytes(reply.memory_free_bytes or None)} free), "
         f"{reply.profile.arch or 'unknown architecture'}, torch {'yes' if reply.torch else 'no'}, "
-        f"onnxruntime {'yes' if reply.onnx else 'no'}, foglearn {reply.version or 'unknown'}",
-    ]
+        f"onnxruntime {'yes' if reply.onnx else 'no'}, foglearn {reply.version or 'unknown'}"
+    )
     if reply.onnx and not reply.torch:
-        lines.append("  serves any model, and trains those that need no torch, such as a sensor's")
+        yield "  serves any model, and trains those that need no torch, such as a sensor's"
     if reply.memory_reserved_bytes:
-        lines.append(f"  serving reserves {reply.memory_reserved_bytes / 1e6:.0f} MB")
+        yield f"  serving reserves {reply.memory_reserved_bytes / 1e6:.0f} MB"
     if reply.rights is not None:
-        lines.append(f"  {_rights_text(reply.rights)}")
+        yield f"  {_rights_text(reply.rights)}"
     if reply.labels:
-        lines.append(f"  labels: {_labels_text(reply.labels)}")
+        yield f"  labels: {_labels_text(reply.labels)}"
     if reply.disk_free_bytes is not None:
-        lines.append(f"  disk: {format_bytes(reply.disk_free_bytes)} free")
+        yield f"  disk: {format_bytes(reply.disk_free_bytes)} free"
     if reply.certificate_ends_at is not None:
-        lines.append(
-            f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(reply.certificate_ends_at))} UTC"
-        )
+        yield f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(reply.certificate_ends_at))} UTC"
     if reply.note:
-        lines.append(f"  {reply.note}")
+        yield f"  {reply.note}"
     if reply.link is not None:
-        lines += [f"  {line}" for line in link_lines(reply.link)]
+        yield from (f"  {line}" for line in link_lines(reply.link))
     if reply.datasets:
         dataset_descriptions = {dataset.name: dataset.text for dataset in reply.profile.contents}
-        lines += [
-            "  data sets, as they were when the agent last read them:",
-            *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets),
-        ]
+        yield "  data sets, as they were when the agent last read them:"
+        yield from (f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets)
     if sources := reply.profile.sources:
-        lines.append(f"  sources: {', '.join(f'{name} ({kind})' for name, kind in sources.items())}")
+        yield f"  sources: {', '.join(f'{name} ({kind})' for name, kind in sources.items())}"
     if event_brokers := reply.profile.event_brokers:
-        lines.append(f"  brokers for events: {', '.join(event_brokers)}")
+        yield f"  brokers for events: {', '.join(event_brokers)}"
     if reply.ledgers:  # the differential privacy budget that each data set has spent
-        lines += ["  privacy ledgers:", *(f"    {ledger.text}" for ledger in reply.ledgers)]
+        yield "  privacy ledgers:"
+        yield from (f"    {ledger.text}" for ledger in reply.ledgers)
     for worker in reply.workers:
-        tasks = ", ".join(worker.tasks)
-        lines.append(
-            f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, "
+        yield (
+            f"  job {worker.job}: {worker.phase}, {', '.join(worker.tasks) or 'no tasks'}, "
             f"memory {format_bytes(worker.gauges.get('rss_bytes'))}"
         )
         if worker.provider:  # the ONNX Runtime execution provider of a served model
-            lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")
+            yield f"    {provider_text(worker.provider, worker.provider_note)}"
         for source_state in worker.sources:
-            lines += [f"    {source_summary(source_state)}", *(f"      {note}" for note in source_notes(source_state))]
-        lines += [f"    {problem}" for problem in worker.problems]
+            yield f"    {source_summary(source_state)}"
+            yield from (f"      {note}" for note in source_notes(source_state))
+        yield from (f"    {problem}" for problem in worker.problems)
     for source, joules in sorted(reply.energy_j.items()):
-        lines.append(f"  energy: {joules:.1f} J ({source})")
-    return lines
+        yield f"  energy: {joules:.1f} J ({source})"

@@ -41,7 +41,7 @@ def list_(session: Session) -> None:
     """List the experiments and the data sets that they need."""
     from fog_lab.papers import EXPERIMENTS
 
-    experiments = list(EXPERIMENTS.values())
+    experiments = EXPERIMENTS.values()
     data = [
         {
             "name": experiment.name,
@@ -188,10 +188,9 @@ def _show_progress(view: ProgressView, name: str, progress: RunsProgress) -> Non
     count_text = f"{progress.finished} of {progress.total} runs"
     if progress.reused:
         count_text += f", {progress.reused} from before"
-    running_labels = [label for label, _ in progress.running]
-    running_text = running_labels[0] if running_labels else ""
-    if len(running_labels) > 1:
-        running_text += f" and {len(running_labels) - 1} more"
+    running_text = progress.running[0][0] if progress.running else ""
+    if len(progress.running) > 1:
+        running_text += f" and {len(progress.running) - 1} more"
     title = f"{name}, {progress.title}" if progress.title else name
     view.show(title, progress.fraction, count_text, running_text)
 
@@ -250,9 +249,4 @@ def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sit
         fleet.wait_for_nodes(client, agents + 1, math.inf, session.out.note)  # the fleet adds one cloud node
         status = follow_job(client, client.ask(SubmitJob(spec)).job, session.out)
         require_finished(status)
-        broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
-        return {
-            **reply_to_json(status),
-            "broker_bytes": broker_bytes,
-            "stray_bytes": sum(counter.stray_bytes for counter in fleet.traffic_counters.values()),
-        }
+        return reply_to_json(status) | fleet.traffic()

@@ -64,11 +64,8 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
     coordinator choose by cost.
     """
     criterion = f"by {reply.objective}" if reply.automatic else "by tier (no `placement` section)"
-    if reply.choice:
-        yield f"{reply.name} ({reply.method}), placed {criterion}"
-    else:
-        yield f"{reply.name} ({reply.method}): {reply.note}"
-    yield from format_table(("task", "nodes", "tier", "site"), _task_rows(reply.tasks), indent="  ")
+    yield f"{reply.name} ({reply.method})" + (f", placed {criterion}" if reply.choice else f": {reply.note}")
+    yield from format_table(("task", "nodes", "tier", "site"), [*_task_rows(reply.tasks)], indent="  ")
     if reply.waits_for:  # other jobs
         yield f"  it would wait for {', '.join(reply.waits_for)}"
     if reply.unknown:  # nodes that the job needs
@@ -186,14 +183,11 @@ def _guessed_values_text(guessed: Sequence[str]) -> str:
     )
 
 
-def _task_rows(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
-    """Return one table row for each role, which sums up that role's tasks."""
-    rows: list[tuple[str, str, str, str]] = []
-    tasks_by_role = grouped((task.role, task) for task in tasks)
-    for role, role_tasks in tasks_by_role.items():
+def _task_rows(tasks: Sequence[PlannedTask]) -> Iterator[tuple[str, ...]]:
+    """Yield one table row for each role, which sums up that role's tasks."""
+    for role, role_tasks in grouped((task.role, task) for task in tasks).items():
         label = role if len(role_tasks) == 1 else f"{role} x {len(role_tasks)}"
         node_list = format_list([task.node for task in role_tasks], MAX_NODES_NAMED)
         tiers = ", ".join(sorted({task.tier for task in role_tasks}))
         sites = ", ".join(sorted({task.site for task in role_tasks}))
-        rows.append((label, node_list, tiers, sites))
-    return rows
+        yield label, node_list, tiers, sites

@@ -13,7 +13,7 @@ import typer
 from fog_common.config import parse_assignment
 from fog_common.errors import ConfigError
 from fog_common.system.text_encoding import decode_text
-from fog_common.wire.api.models import LATEST
+from fog_common.wire.api.models import LATEST, ModelPushed
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import format_list, printable
@@ -137,8 +137,7 @@ def push(
             client, name, upload, lambda: session.out.note(f"the coordinator is checking {file.name}")
         )
     notes = [printable(text, 500) for text in reply.notes or ()]
-    # `repeated` means that the registry had this file as a version before.
-    session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])
+    session.out.result(reply, [_pushed_text(file, reply), *notes])
 
 
 def parse_declaration(
@@ -172,8 +171,7 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
                 f"`fogctl docs {'detectors' if option == '--boxes' else 'photos-and-sound'}` lists the keys"
             )
         assignment = f"{key}=[{value.strip('[]()')}]" if "," in value else setting
-        _, parsed_value = parse_assignment(assignment, option)
-        values[key] = parsed_value
+        _, values[key] = parse_assignment(assignment, option)
     return values
 
 
@@ -183,12 +181,7 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
         return None
     if "," not in text and text.lower().endswith((".txt", ".names")):
         return _read_class_names(Path(text).expanduser())
-    has_output_name = "=" in text.partition(",")[0]
-    if has_output_name:
-        output, _, class_list = text.partition("=")
-    else:
-        output = ""
-        class_list = text
+    output, class_list = text.split("=", 1) if "=" in text.partition(",")[0] else ("", text)
     names = [name.strip() for name in class_list.split(",")]
     return {output: names} if output else names
 
@@ -208,16 +201,12 @@ def _push_weights(session: Session, file: Path, name: str) -> None:
     check_weights_file(file)
     with session.client() as client:
         reply = push_weights(client, name, file)
-    repeated_remark = " already" if reply.repeated else ""
-    session.out.result(
-        reply,
-        [
-            (
-                f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; "
-                f"use it in a job with `weights: {reply.model}`"
-            )
-        ],
-    )
+    usage = f"use it in a job with `weights: {reply.model}`"
+    session.out.result(reply, [f"{_pushed_text(file, reply)}, as weights without a model; {usage}"])
+
+
+def _pushed_text(file: Path, reply: ModelPushed) -> str:
+    return f"{file.name} is {reply.model}{' already' if reply.repeated else ''}"
 
 
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
@@ -230,10 +219,7 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
     with session.client() as client:
         reply = push_module(client, module, source_code)
     lines = [
-        (
-            f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; "
-            f"use it in a job with `model: {{module: {reply.model}}}`"
-        ),
+        f"{_pushed_text(file, reply)}; use it in a job with `model: {{module: {reply.model}}}`",
         f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
         module.key or module.file.digest,
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import Any, Final
+from typing import Final
 
 import typer
 
@@ -98,7 +98,6 @@ def serve(
             job = find_serving_job(client, model).job
         stop_job(session, job, at_most)
         return
-    method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
     spec = serving_spec(
         model,
         on or (),
@@ -113,7 +112,10 @@ def serve(
         count_classes=count or (),
         alarm_classes=alarm or (),
         min_score=min_score,
-        **method_keys,
+        cut=cut,
+        activations=activations,
+        exits=exits,
+        exit_loss=exit_loss,
     )
     with session.client() as client:
         try:

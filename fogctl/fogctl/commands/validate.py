@@ -48,32 +48,19 @@ def validate(
     # For a method that reads no data set, the line shows the model's shape instead.
     shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
     data_text = f"{data_origin} {job.data.name}" if method_of(job).reads_data else shape_text
-    line = (
-        f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {data_text}, "
-        f"{rounds_of(job)} rounds"
-    )
+    text = f"over {model_name(job.model)}, {data_text}, {rounds_of(job)} rounds"
     # A `project` is the folder with the user's code, which is sent to the nodes.
     if job.learner is not UNSET:
-        if job.learner.project:
-            code_location = f"in {job.learner.project}"
-        else:
-            code_location = "not beside the job file, so the nodes must have it installed"
-        line = (
-            f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code_location}), "
-            f"{rounds_of(job)} rounds"
-        )
+        installed = "not beside the job file, so the nodes must have it installed"
+        code_location = f"in {job.learner.project}" if job.learner.project else installed
+        text = f"over {job.learner.reference} ({code_location}), {rounds_of(job)} rounds"
     if job.strategy is not UNSET:
-        if job.strategy.project:
-            code_location = f"in {job.strategy.project}"
-        else:
-            code_location = "the node that aggregates must have it installed"
-        line += f", strategy {job.strategy.title} ({code_location})"
+        installed = "the node that aggregates must have it installed"
+        code_location = f"in {job.strategy.project}" if job.strategy.project else installed
+        text += f", strategy {job.strategy.title} ({code_location})"
     if "registry" in job.model:
-        line = (
-            f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; "
-            "`fogctl plan` also asks the registry and the nodes"
-        )
-    lines = [line]
+        text = f"{job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
+    lines = [f"{file}: ok: {job.name}, {job.method['name']} {text}"]
     if nodes_can_complete(job) and (keys := missing_shape_keys(job)):
         lines.append(f"The nodes will give {' and '.join(keys)}; `fogctl plan` asks them.")
     session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, lines)

@@ -97,14 +97,8 @@ def compare_jobs(statuses: Sequence[JobStatus], target: float | None = None) -> 
     if target is None:
         target = min((best for best in best_values if best is not None), key=lambda best: sign * best, default=None)
     settings = [flatten_settings(status.spec) for status in statuses]
-    differing_keys = sorted(
-        {
-            key
-            for job_settings in settings
-            for key in job_settings
-            if key != "name" and any(other.get(key) != job_settings[key] for other in settings)
-        }
-    )
+    keys = {key for job_settings in settings for key in job_settings} - {"name"}
+    differing_keys = sorted(key for key in keys if len({job_settings.get(key) for job_settings in settings}) > 1)
     jobs = tuple(
         ComparedJob(
             job=status.job,

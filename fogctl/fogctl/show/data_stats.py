@@ -72,10 +72,10 @@ def column_lines(stats: DataStats, name: str) -> list[str]:
     """Describe one column in detail. Raises ConfigError if no node has it."""
     if not stats.columns:
         return stats_lines(stats)
-    column = next((candidate for candidate in stats.columns if candidate.name == name), None)
-    if column is None:
-        known_names = [candidate.name for candidate in stats.columns]
-        raise ConfigError(f"--column: {name!r}: {unknown_name_message(name, known_names, 'column')}")
+    names = [column.name for column in stats.columns]
+    if name not in names:
+        raise ConfigError(f"--column: {name!r}: {unknown_name_message(name, names, 'column')}")
+    column = stats.columns[names.index(name)]
     bars = list(column.counts.items())
     if column.histogram is not None:
         edges = [_format_value(column, edge) for edge in column.histogram.edges]
@@ -86,12 +86,11 @@ def column_lines(stats: DataStats, name: str) -> list[str]:
     max_count = max((count for _, count in bars), default=0) or 1
     bar_rows = [[text, str(count), "█" * ceil(BAR_WIDTH * count / max_count)] for text, count in bars]
     lines = format_table((name, "COUNT", ""), bar_rows) if bars else [name]
-    node_columns = [
-        (node.node, node_column) for node in stats.nodes for node_column in node.columns if node_column.name == name
-    ]
     rows = [
-        [node, *_statistic_cells(node_column), _format_distance(node_column.distance), _distribution_text(node_column)]
-        for node, node_column in node_columns
+        [node.node, *_statistic_cells(each), _format_distance(each.distance), _distribution_text(each)]
+        for node in stats.nodes
+        for each in node.columns
+        if each.name == name
     ]
     findings = [finding for finding in stats.findings if finding.column in ("", name)]
     return [

@@ -47,11 +47,10 @@ SINGLE_PEER_NOTE: Final = (
 
 def round_metrics(entry: RoundInfo) -> dict[str, float | None]:
     """Return a round's metrics and its COST_COLUMNS. A value is None if it is unknown or still incomplete."""
-    usage: tuple[float | None, ...]
-    if entry.counted == "pending":
-        usage = (None, None, None, None)
-    else:
-        usage = (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
+    is_pending = entry.counted == "pending"
+    usage = [
+        None if is_pending else value for value in (entry.round_bytes, entry.bytes, entry.round_joules, entry.joules)
+    ]
     names = (
         name for name in entry.numbers if SAFE_METRIC_NAME.fullmatch(name) and name not in ("round", *REMARK_COLUMNS)
     )

@@ -25,13 +25,13 @@ def _loss_or_none(report: RadioReport) -> float | None:
 
 
 def radio_json(report: RadioReport) -> dict[str, Any]:
-    metrics = {
+    return {
         "loss": _loss_or_none(report),
         "seconds": report.seconds,
         "joules": report.joules,
         "reliability": report.reliability,
+        "rounds": msgspec.to_builtins(report.rounds),
     }
-    return {**metrics, "rounds": msgspec.to_builtins(report.rounds)}
 
 
 def radio_cells(report: RadioReport) -> dict[str, str]:

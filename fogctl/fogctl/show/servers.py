@@ -148,24 +148,15 @@ def example_request_lines(serving: ServingInfo) -> list[str]:
     auth_option = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
     model_url = f"{server.url}/v2/models/{serving.model}"
     body = _zero_request_body(serving.signature)
+    url = f"{model_url}/infer"
     if serving.signature.takes_media:
         media_description, curl_data = _MEDIA_EXAMPLES[serving.signature.media_noun]
-        return [
-            *lines,
-            f"on {server.node}, with {media_description}:",
-            f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} --data-binary {curl_data}",
-        ]
-    if not body:
-        return [
-            *lines,
-            f"on {server.node}, the model's inputs and outputs:",
-            f"  curl {shlex.quote(model_url)}{auth_option}",
-        ]
-    return [
-        *lines,
-        f"on {server.node}, with a sample of zeros:",
-        f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} -d {body}",
-    ]
+        what, data_option = f"with {media_description}", f" --data-binary {curl_data}"
+    elif body:
+        what, data_option = "with a sample of zeros", f" -d {body}"
+    else:
+        what, url, data_option = "the model's inputs and outputs", model_url, ""
+    return [*lines, f"on {server.node}, {what}:", f"  curl {shlex.quote(url)}{auth_option}{data_option}"]
 
 
 def _zero_request_body(signature: Signature) -> str:

@@ -40,12 +40,7 @@ EXAMPLE_ACCURACY_LOSS: Final = 0.005
 
 def version_cells(row: ModelRow) -> tuple[str, ...]:
     """Return a version's table cells, in the order of VERSION_COLUMNS."""
-    if row.job:
-        origin = f"job {row.job}"
-    elif row.format == "py":
-        origin = "module"
-    else:
-        origin = "push"
+    origin = f"job {row.job}" if row.job else "module" if row.format == "py" else "push"
     return (
         row.model,
         ",".join([*row.tags, *(["(set aside)"] if row.set_aside else [])]) or "-",
@@ -116,8 +111,8 @@ def _version_facts(version: ModelVersion, has_report: bool) -> Iterator[tuple[st
     if version.module is not None:
         yield "factory", version.module.factory
         yield "key", version.module.key or "none: it is unsigned"
-    module = version.trained_module
-    yield "module", module.title if module is not None else ""
+    if version.trained_module is not None:
+        yield "module", version.trained_module.title
     yield "data", version.data
     yield "trained on", _format_names(version.nodes or ())
     yield "metrics", ", ".join(format_named_metrics(with_plain_loss_names(version.metrics)))
@@ -140,8 +135,9 @@ def _version_facts(version: ModelVersion, has_report: bool) -> Iterator[tuple[st
             if not (detector and detector.text in note):  # that note only repeats the facts above
                 yield "note", printable(note, 500)
     elif version.card is not None:
-        yield "columns", format_names(version.card.inputs.features) if version.card.inputs is not None else ""
-        yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
+        if (inputs := version.card.inputs) is not None:
+            yield "columns", format_names(inputs.features)
+            yield "windows", str(inputs.windows or "")
         yield "exports", "none yet"
 
 

@@ -68,6 +68,7 @@ MAX_METRICS_SHOWN: Final = 6
 """The most primary metrics in the refreshed view."""
 MAX_ROUNDS_SHOWN: Final = 8
 MAX_WAITS_SHOWN: Final = 6
+MAX_WAITS_IN_LINE: Final = 3
 SLOW_WAIT_S: Final = 3.0
 """How long a wait must last before the plain lines mention it."""
 TRANSFER_LINE_INTERVAL_S: Final = 30.0
@@ -206,7 +207,10 @@ class JobProgressView:
         A minor wait, which merely follows from another one, is left out.
         """
         slow_waits = [wait for wait in self._notable_waits(status) if not wait.minor and wait.since_s >= SLOW_WAIT_S]
-        text = _waits_line(slow_waits)
+        lines = [_wait_line(wait) for wait in slow_waits[:MAX_WAITS_IN_LINE]]
+        if hidden := len(slow_waits) - len(lines):
+            lines.append(f"and {hidden} more")
+        text = "; ".join(lines)
         change_key = _DURATION_PATTERN.sub("", text)
         if text and change_key != self._last_printed_key:
             write_line(text)
@@ -215,8 +219,9 @@ class JobProgressView:
     def _notable_waits(self, status: JobStatus) -> list[WaitInfo]:
         """Return the job's waits, without those that every start or every round has."""
         rounds = [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds]
-        waits = [wait for wait in status.waits if not is_ordinary_wait(wait, rounds)]
-        return [wait for wait in waits if not _is_ordinary_start(wait, status)]
+        return [
+            wait for wait in status.waits if not (is_ordinary_wait(wait, rounds) or _is_ordinary_start(wait, status))
+        ]
 
     def render(self, status: JobStatus) -> RenderableType:
         """Build the refreshed view, with the job's progress, its last rounds and what it is waiting for."""
@@ -229,7 +234,8 @@ class JobProgressView:
             return Group(*map(safe_rich_text, lines))
         # Prefer what the links have really carried to what the job has queued for sending.
         bytes_on_links = status.link_bytes.sent if status.link_bytes else None
-        time_left = time_left_text(status, [*self._history, *self._pending_rounds])
+        rounds = [*self._history, *self._pending_rounds]
+        time_left = time_left_text(status, rounds)
         heading = Table.grid(padding=(0, 2))
         heading.add_row(
             safe_rich_text(f"{status.job} {status.method}", style="bold"),
@@ -242,7 +248,7 @@ class JobProgressView:
         shown_metrics = status.headline[:MAX_METRICS_SHOWN]
         for column in ("round", *map(metric_label, shown_metrics), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
-        for entry in [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds][-MAX_ROUNDS_SHOWN:]:
+        for entry in rounds[-MAX_ROUNDS_SHOWN:]:
             metric_texts = (format_metric(entry.numbers, metric) for metric in shown_metrics)
             table.add_row(
                 str(entry.round), *metric_texts, str(entry.updates), bytes_so_far(entry), format_duration(entry.wall_s)
@@ -291,9 +297,9 @@ def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[st
         metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None
     ]
     rows = [(metric.title, format_metric(status.metrics, metric)) for metric in measured_metrics]
-    rows += error_bar_rows(status.metrics)
     return [
         *rows,
+        *error_bar_rows(status.metrics),
         *peer_summary_rows(status),
         *per_node_summary_rows(status),
         *source_rows(status.sources, status.headline, details),
@@ -319,9 +325,7 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
     elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
     # A helper computes later layers of a served model for another node, and takes no requests itself.
-    helper_count = (
-        sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
-    )
+    helper_count = sum(server.state == "helping" for server in serving.nodes) if serving else 0
     rows += [
         ("nodes", f"{status.nodes}, and {helper_count} helping" if helper_count else str(status.nodes)),
         ("wall time", format_duration(status.wall_s)),
@@ -397,8 +401,8 @@ def prediction_rows(plan: PlanReport | None, takes_steps: bool = True) -> list[t
     return [("plan", plan.predicted.title), ("time per step", text)]
 
 
-def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
-    """Return rows that compare the measured bytes of a training step with those that the formulas give.
+def _step_bytes_rows(step: StepBytes, wall_s: float) -> Iterator[tuple[str, str]]:
+    """Yield rows that compare the measured bytes of a training step with those that the formulas give.
 
     `step.step` is the method's word for a step, and `step.compared` holds further calculated byte counts by title.
     `step.error` is (measured - formula) / formula, and `step.tensors` the part of the measured bytes that is tensors.
@@ -410,13 +414,11 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
         text += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
     if step.paper is not None:
         text += f"; the source paper's formula gives {format_bytes(step.paper)}"
-    step_rate_rows = []
     if step.compared and wall_s:
-        step_rate_rows.append((f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second"))
-    comparison_rows = [
-        (f"  {title}", f"{format_bytes(sent_bytes)} by formula") for title, sent_bytes in step.compared.items()
-    ]
-    return [*step_rate_rows, (f"bytes per {step.step}", text), *comparison_rows]
+        yield f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second"
+    yield f"bytes per {step.step}", text
+    for title, sent_bytes in step.compared.items():
+        yield f"  {title}", f"{format_bytes(sent_bytes)} by formula"
 
 
 def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[str, str]) -> list[str]:
@@ -555,13 +557,6 @@ def _wait_line(wait: WaitInfo) -> str:
     separator = " " if wait.what.endswith(" in") else ", "
     deadline_text = f"{wait.what}{separator}{max(0.0, wait.until_s):.0f} s at the latest"
     return f"{deadline_text} ({elapsed_text} so far)" if elapsed_text else deadline_text
-
-
-def _waits_line(waits: Sequence[WaitInfo], max_shown: int = 3) -> str:
-    lines = [_wait_line(wait) for wait in waits]
-    if len(lines) > max_shown:
-        lines = [*lines[:max_shown], f"and {len(lines) - max_shown} more"]
-    return "; ".join(lines)
 
 
 def recent_round_s(rounds: Sequence[RoundInfo]) -> float | None:

@@ -61,9 +61,7 @@ def test_doctor_names_the_clock_that_disagrees_with_the_others(
     lead_s: float, nodes: dict[str, float], expected: list[tuple[str, str]]
 ):
     for finding, (state, words) in zip(compare_clocks(pong(NOW + lead_s, clocks=nodes), NOW), expected, strict=True):
-        assert (
-            finding.state == state and words in finding.message and (state == "ok" or "timedatectl" in finding.remedy)
-        )
+        assert finding.state == state and words in finding.found and (state == "ok" or "timedatectl" in finding.do)
 
 
 def test_doctor_fails_once_for_the_coordinators_disk():

@@ -24,11 +24,11 @@ class Unordered:
             self._flying = sorted([*self._flying, (padding_bytes, f"{name}{self._sent}")])
         return f"{name}{self._sent}"
 
-    def wait_for_echoes(self, ids: set[str], required_ids: set[str], timeout_s: float) -> dict[str, float]:
+    def wait_for_echo(self, id: str, timeout_s: float) -> dict[str, float]:
         came: set[str] = set()
-        while self._flying and not required_ids <= came:
+        while self._flying and id not in came:
             came.add(self._flying.pop(0)[1])
-        return dict.fromkeys(came & ids, 0.0)
+        return dict.fromkeys(came, 0.0)
 
 
 @pytest.mark.parametrize(

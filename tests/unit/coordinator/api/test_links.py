@@ -53,7 +53,7 @@ def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
     assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary_rows(
         status_of(world)
     )
-    lines = node_detail_lines(node_details(world.core, world.now, world.core.node_table.get("pi-1")))
+    lines = list(node_detail_lines(node_details(world.core, world.now, world.core.node_table.get("pi-1"))))
     first = lines.index("  link: round trip 80 ms, up 256 kbit/s, down 2.0 Mbit/s, 3 reconnections")
     assert lines[first + 1 : first + 4] == [
         "    traffic: 1.0 MiB today, 20.0 MiB of 500.0 MiB this month",
