@@ -52,9 +52,7 @@ def choose_exits(export: Export, blocks: Sequence[str] | None, max_accuracy_loss
     if not exit_blocks:
         return ()
     table = export.exit_table
-    counts = None
-    if table is not None:
-        counts = next((candidate for candidate in table.counts if candidate.blocks == exit_blocks), None)
+    counts = next((each for each in table.counts if each.blocks == exit_blocks), None) if table else None
     if table is None or counts is None:
         raise ConfigError(
             f"the {export.precision} export has no thresholds for its side heads; `fogctl model export MODEL "

@@ -206,8 +206,7 @@ def _export(options: argparse.Namespace, network: Pretrained | None, memory_mb: 
 
 
 def _report_error(message: str, code: int = ConfigError.exit_code) -> int:
-    sys.stdout.write(printable(" ".join(message.split())[:500]) + "\n")
-    sys.stdout.flush()
+    print(printable(" ".join(message.split())[:500]), flush=True)  # noqa: T201
     return code
 
 

@@ -100,13 +100,12 @@ class ExportBackend(BackendDefaults):
 
     @cached_property
     def _full_dataset(self) -> Dataset:
-        image = None
-        if self.card.inputs and self.card.inputs.image:
-            image = self.card.inputs.image
+        inputs = self.card.inputs
+        image = inputs.image if inputs and inputs.image else None
 
         def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
-            if self.card.inputs and self.card.inputs.sound:
-                columns = dataclasses.replace(columns, input_shape=(1, self.card.inputs.sound.length))
+            if inputs and inputs.sound:
+                columns = dataclasses.replace(columns, input_shape=(1, inputs.sound.length))
             return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
 
         reader = wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read)
@@ -116,13 +115,14 @@ class ExportBackend(BackendDefaults):
         """Prepare the Learner's process, which starts on first use. Raises Refused if its code may not run here."""
         learner_settings = card_learner(self.card)
         assert learner_settings is not None
-        locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
         return LearnerProcess(
             learner_settings,
             allow_models=self.allow_models,
             seed=self.card.seed or 0,
             threads=self.job.resources.threads,
-            **locations,
+            project=self._project,
+            paths=self._paths,
+            weights=self.weight_files,
         )
 
     def preflight(self) -> list[str]:
@@ -132,9 +132,7 @@ class ExportBackend(BackendDefaults):
         """
         # A Learner may have its own environment, and its process reports the packages missing there.
         needs_torch = needs_torch_to_export(self.card.model)
-        packages = ["onnx", "onnxruntime"]
-        if needs_torch:
-            packages += ["torch", "onnxscript"]
+        packages = ["onnx", "onnxruntime", *(["torch", "onnxscript"] if needs_torch else [])]
         if missing := [name for name in packages if find_spec(name) is None]:
             extra = "foglearn[export-torch]" if needs_torch else "foglearn[export]"
             return [public(f"this node lacks {', '.join(missing)}: pip install '{extra}', or choose another node")]

@@ -23,7 +23,7 @@ from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, pack_frozen
 from fog_learning.models.pretrained.graph_parts import output_ending
 from fog_learning.models.pretrained.graph_screening import screen_graph
 from fog_learning.models.pretrained.network import Backbone
-from fog_learning.serving.export.graph import OPSET, GraphWriter, batched_value_info, strip_source_info
+from fog_learning.serving.export.graph import OPSET, GraphWriter, batched_value_info, model_bytes, strip_source_info
 from fog_learning.serving.export.lean_base import drop_last_blocks, make_lean
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.tracing import export_to_onnx
@@ -149,7 +149,7 @@ def checked_graph(writer: GraphWriter, examples: Tensor, expected: dict[str, Any
     """Return the graph's bytes in this precision. Raise ConfigError unless its tensors have the `expected` values."""
     if precision == "int8":
         _store_weights_in_int8(writer.graph)
-    graph: bytes = writer.proto.SerializeToString(deterministic=True)
+    graph = model_bytes(writer.proto)
     screen_graph(graph)  # as every node will
     for name, features in expected.items():
         _check_features(graph + output_ending(name), examples.numpy(), features, precision)

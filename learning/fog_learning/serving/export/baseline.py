@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
 import numpy as np
 from onnx import TensorProto, helper
 
@@ -90,18 +89,17 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     writer.graph.node[-1].output.append(CAUSE_COLUMNS_OUTPUT)
     add("GatherND", by_quantity, add("Unsqueeze", CAUSE_COLUMNS_OUTPUT, [2]), batch_dims=1, name=CAUSE_VALUES_OUTPUT)
 
-    writer.graph.output.extend(batched_value_info(spec.name, _TYPES[spec.datatype], spec.shape[1:]) for spec in outputs)
-    descriptions: dict[str, object] = {
-        "features": inputs.features,
-        "windows": inputs.windows,
-        "baselines": model.for_signature(),
-    }
-    if inputs.conventions and inputs.conventions != TableConventions():
-        descriptions["conventions"] = inputs.conventions
-    if inputs.needs_names:
-        descriptions["needs_names"] = True
-    for key, description in descriptions.items():
-        writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
+    for spec in outputs:
+        writer.output(spec.name, _TYPES[spec.datatype], spec.shape[1:])
+    writer.describe(
+        {
+            "features": inputs.features,
+            "windows": inputs.windows,
+            "baselines": model.for_signature(),
+            "conventions": inputs.conventions != TableConventions() and inputs.conventions,
+            "needs_names": inputs.needs_names,
+        }
+    )
     return BlockModel(writer.proto, {}, 2 * count * width**2)
 
 

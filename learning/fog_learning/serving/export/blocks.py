@@ -24,7 +24,14 @@ from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_learning.models.pretrained.graph_parts import without_weights
 from fog_learning.serving.export.cut_points import DataFlow
-from fog_learning.serving.export.graph import required_inputs, restore_weights
+from fog_learning.serving.export.graph import (
+    axes_of,
+    lengths_of,
+    model_bytes,
+    required_inputs,
+    restore_weights,
+    type_of,
+)
 from fog_learning.serving.export.memory import estimate_session_memory, peak_live_bytes
 from fog_learning.serving.export.probe import PROBE_LENGTHS, ProbeSession, has_independent_rows, random_inputs
 from fog_learning.serving.inference.arrays import DATATYPES
@@ -102,9 +109,9 @@ class _Cutter:
             name: prod(each.shape) * np.dtype(DTYPES[each.spec.datatype]).itemsize for name, each in tensors.items()
         }
         constants = {
-            name: (info.type.tensor_type.elem_type, tuple(axis.dim_value for axis in _axes(info)))
+            name: (type_of(info), tuple(lengths_of(info)))
             for name, info in self._infos.items()
-            if name not in tensors and info.type.tensor_type.elem_type
+            if name not in tensors and type_of(info)
         } | {tensor.name: (tensor.data_type, tuple(tensor.dims)) for tensor in flow.graph.initializer}
         shapes = {name: shape for name, (_, shape) in constants.items()}
         self._constant_sizes = {
@@ -167,7 +174,7 @@ class _Cutter:
             other_shape = observed[-1][name][1]
             if len(name) > 128 or len(shape) != len(other_shape) or DATATYPES.get(dtype, "BYTES") == "BYTES":
                 continue
-            axes = _axes(self._infos[name]) if name in self._infos else ()
+            axes = axes_of(self._infos[name]) if name in self._infos else ()
             declared = [axis.dim_value or axis.dim_param or None for axis in axes]
             lengths: list[int | str | None] = []
             for axis, (first, second) in enumerate(zip(shape, other_shape, strict=True)):
@@ -264,8 +271,7 @@ class _Cutter:
                 prop for prop in model.metadata_props if prop.key in ("tokenizer", TRAINING_TABLE_KEY)
             )
         restore_weights(block.graph, self._content)
-        content: bytes = block.SerializeToString(deterministic=True)
-        return content
+        return model_bytes(block)
 
 
 def _keep_residual_fused(graph: GraphProto, info: ValueInfoProto, copy_name: str) -> None:
@@ -274,10 +280,7 @@ def _keep_residual_fused(graph: GraphProto, info: ValueInfoProto, copy_name: str
     Pooling single pixels changes no value, and makes the block compute the same bits as the whole file.
     """
     readers = [node for node in graph.node if info.name in node.input and node.op_type in ("Conv", "Add")]
-    if len({node.op_type for node in readers}) == 2 and (info.type.tensor_type.elem_type, len(_axes(info))) == (
-        TensorProto.FLOAT,
-        4,
-    ):
+    if len({node.op_type for node in readers}) == 2 and type_of(info) == TensorProto.FLOAT and len(axes_of(info)) == 4:
         for node in readers:
             node.input[:] = [copy_name if name == info.name else name for name in node.input]
         graph.node.insert(0, helper.make_node("AveragePool", [info.name], [copy_name], kernel_shape=[1, 1]))
@@ -293,10 +296,6 @@ def _block_names(positions: Sequence[int], named: Mapping[int, str]) -> list[str
     if len(named) > 1 and len({*names}) == len(names) and all(map(str.isprintable, names)):
         return names
     return [f"b{number}" for number in range(1, len(positions) + 1)]
-
-
-def _axes(info: ValueInfoProto) -> Sequence[Any]:
-    return list(info.type.tensor_type.shape.dim)
 
 
 def _run(block: bytes, feed: Feed) -> Feed:

@@ -16,7 +16,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.models.layers import Shape
 from fog_learning.models.sums import WORST_PATCHES
 from fog_learning.models.worst_region import patch_boxes
-from fog_learning.serving.export.graph import GraphWriter, batched_value_info
+from fog_learning.serving.export.graph import GraphWriter
 
 
 def write_nearest_centre(writer: GraphWriter, value: str, shape: Shape, name: str, centres: Array) -> str:
@@ -83,10 +83,6 @@ def write_worst_region(writer: GraphWriter, distances: str, grid: Shape) -> None
     writer.reshape(distances, grid, PATCH_SCORES_OUTPUT)
     whole_input = writer.constant("_box.whole_input", [0, 0, 1, 1])
     writer.node("Expand", [whole_input, writer.node("Shape", [BOX_OUTPUT], "_box.shape")], PATCHES_BOX_OUTPUT)
-    writer.graph.output.extend(
-        [
-            batched_value_info(BOX_OUTPUT, TensorProto.FLOAT, (4,)),
-            batched_value_info(PATCH_SCORES_OUTPUT, TensorProto.FLOAT, grid),
-            batched_value_info(PATCHES_BOX_OUTPUT, TensorProto.FLOAT, (4,)),
-        ]
-    )
+    writer.output(BOX_OUTPUT, TensorProto.FLOAT, (4,))
+    writer.output(PATCH_SCORES_OUTPUT, TensorProto.FLOAT, grid)
+    writer.output(PATCHES_BOX_OUTPUT, TensorProto.FLOAT, (4,))

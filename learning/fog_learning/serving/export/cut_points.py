@@ -16,7 +16,7 @@ from onnx import GraphProto, NodeProto, TensorProto, ValueInfoProto
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.baselines import MACHINE_INPUT
-from fog_learning.serving.export.graph import all_nodes
+from fog_learning.serving.export.graph import names_read, type_of
 
 MAX_BLOCKS: Final = 32
 """About how many blocks a model gets. More would balance a chain better, but each costs a little time in every run."""
@@ -34,12 +34,8 @@ _COMPARISONS: Final = ("Equal", "Less", "LessOrEqual", "Greater", "GreaterOrEqua
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def names_read(node: NodeProto) -> set[str]:
-    return {name for nested_node in all_nodes([node]) for name in nested_node.input if name}
-
-
 def _is_whole(info: ValueInfoProto) -> bool:
-    return info.type.tensor_type.elem_type in (TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64)
+    return type_of(info) in (TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64)
 
 
 def _is_mask_or_machine(info: ValueInfoProto) -> bool:

@@ -13,7 +13,7 @@ from math import prod
 from typing import Any, Final
 
 import numpy as np
-from onnx import ModelProto, TensorProto, ValueInfoProto, helper
+from onnx import ModelProto, ValueInfoProto, helper
 
 from fog_common.config.validation import unknown_name_message
 from fog_common.disclosure import public
@@ -22,7 +22,7 @@ from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.media import DeclaredImage, SoundInput
 from fog_common.wire.serving.deployment import Datatype, TensorSpec
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.graph import required_inputs
+from fog_learning.serving.export.graph import axes_of, lengths_of, required_inputs, type_of
 from fog_learning.serving.export.scale_check import check_scale
 from fog_learning.serving.export.varying_outputs import add_length_outputs
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES
@@ -97,7 +97,7 @@ def write_sound_declaration(proto: ModelProto, sound: SoundInput) -> None:
 def write_boxes_declaration(proto: ModelProto, boxes: Any) -> None:
     """Declare that the model is a detector. `boxes` is the name of a form or a dict, and is not validated here."""
     keys = {"form": boxes} if isinstance(boxes, str) else to_json_value(boxes)
-    helper.set_model_props(proto, model_metadata(proto) | {BOXES_KEY: json.dumps(keys, ensure_ascii=False)})
+    set_metadata(proto, BOXES_KEY, json.dumps(keys, ensure_ascii=False))
 
 
 def write_detector_declaration(proto: ModelProto, detector: Detector) -> None:
@@ -108,13 +108,10 @@ def write_detector_declaration(proto: ModelProto, detector: Detector) -> None:
 
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
     """Write the class names, given as a list or keyed by their output."""
-    value: dict[str, list[str]] | list[str]
-    if isinstance(classes, Mapping):
-        value = {output: list(names) for output, names in classes.items()}
-    else:
-        value = list(classes)
-    classes_json = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    helper.set_model_props(proto, model_metadata(proto) | {"classes": classes_json})
+    value = (
+        {output: list(names) for output, names in classes.items()} if isinstance(classes, Mapping) else list(classes)
+    )
+    set_metadata(proto, "classes", json.dumps(value, ensure_ascii=False, separators=(",", ":")))
 
 
 def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None:
@@ -124,7 +121,7 @@ def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None
     if declaration is None:
         return None
     declared, spec = declaration
-    for dim, length in zip(inputs[0].type.tensor_type.shape.dim[1:], spec.shape[1:], strict=True):
+    for dim, length in zip(axes_of(inputs[0])[1:], spec.shape[1:], strict=True):
         dim.dim_value = length
     return declared
 
@@ -165,15 +162,16 @@ def read_media_declaration(
 
 def tensor_spec(info: ValueInfoProto) -> TensorSpec:
     """Return an input or output as the file declares it."""
-    tensor = info.type.tensor_type
-    datatype = _DATATYPES.get(tensor.elem_type, _DATATYPES[TensorProto.STRING])
-    return TensorSpec(
-        info.name, datatype, tuple(dim.dim_value if dim.dim_value > 0 else -1 for dim in tensor.shape.dim)
-    )
+    datatype = _DATATYPES.get(type_of(info), "BYTES")
+    return TensorSpec(info.name, datatype, tuple(length if length > 0 else -1 for length in lengths_of(info)))
 
 
 def model_metadata(proto: ModelProto) -> dict[str, str]:
     return {prop.key: prop.value for prop in proto.metadata_props}
+
+
+def set_metadata(proto: ModelProto, key: str, value: str) -> None:
+    helper.set_model_props(proto, model_metadata(proto) | {key: value})
 
 
 def parse_json(text: str) -> Any:

@@ -17,6 +17,7 @@ from fog_learning.serving.export.declarations import (
     BOXES_KEY,
     METADATA_PREFIX,
     model_metadata,
+    set_metadata,
     tensor_spec,
     write_boxes_declaration,
     write_classes,
@@ -24,7 +25,7 @@ from fog_learning.serving.export.declarations import (
 )
 from fog_learning.serving.export.detector_makers import may_be_detector, photo_input
 from fog_learning.serving.export.detector_signature import boxes_keys, sized_photo_input
-from fog_learning.serving.export.graph import all_nodes, required_inputs
+from fog_learning.serving.export.graph import all_nodes, axes_of, required_inputs, type_of
 from fog_learning.serving.export.transformers_config import CONFIG_KEY, TransformersConfig
 from fog_learning.serving.inference.declared import to_json_value
 
@@ -67,11 +68,10 @@ def _write_image_keys(proto: ModelProto, keys: Any) -> None:
 
 def add_config(proto: ModelProto, config: TransformersConfig) -> bool:
     """Copy the facts from transformers' files into the metadata if they can be this model's, and return whether so."""
-    metadata = model_metadata(proto)
     has_logits = any(info.name.endswith("logits") for info in proto.graph.output)
-    if not (boxes_keys(metadata).get("form") == "detr" or (has_logits and looks_like_detector(proto))):
+    if not (boxes_keys(model_metadata(proto)).get("form") == "detr" or (has_logits and looks_like_detector(proto))):
         return False
-    helper.set_model_props(proto, metadata | {CONFIG_KEY: msgspec.json.encode(config).decode()})
+    set_metadata(proto, CONFIG_KEY, msgspec.json.encode(config).decode())
     return True
 
 
@@ -86,13 +86,14 @@ def fix_input_sizes(proto: ModelProto) -> None:
     It then takes one photo at a time, since the number of its boxes may differ from photo to photo, and trying a large
     detector on batches would take minutes. The export of a trained detector stays as it is.
     """
-    if "classes" in boxes_keys(model_metadata(proto)) and "image" in model_metadata(proto):
+    metadata = model_metadata(proto)
+    if "classes" in boxes_keys(metadata) and "image" in metadata:
         return
     _add_batch_axis(proto)
-    photos = sized_photo_input(_input_specs(proto), model_metadata(proto))
+    photos = sized_photo_input(_input_specs(proto), metadata)
     sides = photos.shape[1:3] if photos.shape[3] in (1, 3) else photos.shape[2:]
     for info in required_inputs(proto.graph):
-        dims = info.type.tensor_type.shape.dim
+        dims = axes_of(info)
         row_shape = photos.shape[1:] if info.name == photos.name else {2: (2,), 3: sides}.get(len(dims), ())
         for dim, length in zip(dims[1:], row_shape, strict=False):
             dim.dim_value = max(dim.dim_value, 0) or length
@@ -114,7 +115,7 @@ def _add_batch_axis(proto: ModelProto) -> None:
     graph.node.insert(0, index)
     info = next(info for info in graph.input if info.name == spec.name)
     batched_shape = [1, *(length if length > 0 else None for length in spec.shape)]
-    info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, batched_shape))
+    info.type.CopyFrom(helper.make_tensor_type_proto(type_of(info), batched_shape))
 
 
 def _input_specs(proto: ModelProto) -> Sequence[TensorSpec]:

@@ -11,7 +11,7 @@ from fog_learning.detection.head import cell_centres
 from fog_learning.models.boxes import Array
 from fog_learning.models.detector import FEATURE_SCALE, MAX_LOG_DISTANCE, WEIGHT_PREFIX, head_layer
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
+from fog_learning.serving.export.graph import OUTPUT, GraphWriter
 
 
 def write_detector_head(
@@ -27,7 +27,7 @@ def write_detector_head(
     log_distances, logits = _split(writer, writer.reshape(outputs, shape, "head/candidates"), 4, shape[0])
     centres, sizes = _write_boxes(writer, log_distances, (2 * rows, 2 * columns), image_size)
     writer.node("Concat", [centres, sizes, writer.node("Sigmoid", [logits], "head/scores")], OUTPUT, axis=1)
-    writer.graph.output.append(batched_value_info(OUTPUT, TensorProto.FLOAT, shape))
+    writer.output(OUTPUT, TensorProto.FLOAT, shape)
 
 
 def _write_convolutions(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapping[str, Array]) -> str:

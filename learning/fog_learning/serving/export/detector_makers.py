@@ -164,12 +164,11 @@ def _ultralytics_maker(evidence: Evidence) -> Maker | None:
                 return Maker({"form": "rows", "coordinates": "cxcywh", "unit": "fractions"}, STRETCHED)
             return Maker({"form": "rows"}, LETTERBOX, note)
     # The limits on the overlap are the defaults of the makers' own tools.
-    if len(table) == box_and_scores:
-        return Maker({"form": "yolo", "transposed": False, "max_overlap": 0.7}, LETTERBOX, note)
-    if table.shape[1] == box_and_scores and has_fractions:
-        return Maker({"form": "yolo", "transposed": True, "unit": "fractions", "max_overlap": 1}, STRETCHED)
-    if table.shape[1] == box_and_scores:
-        return Maker({"form": "yolo", "transposed": True, "max_overlap": 0.7}, LETTERBOX, note)
+    if box_and_scores in table.shape:
+        transposed = len(table) != box_and_scores
+        if transposed and has_fractions:
+            return Maker({"form": "yolo", "transposed": True, "unit": "fractions", "max_overlap": 1}, STRETCHED)
+        return Maker({"form": "yolo", "transposed": transposed, "max_overlap": 0.7}, LETTERBOX, note)
     if table.shape[1] == box_and_scores + 1:
         return Maker({"form": "yolov5", "transposed": True, "max_overlap": 0.45}, LETTERBOX, note)
     return None

@@ -93,16 +93,21 @@ def boxes_keys(metadata: Mapping[str, str]) -> Keys:
 
 def sized_photo_input(inputs: Sequence[TensorSpec], metadata: Mapping[str, str]) -> TensorSpec:
     """Return the input for the photos, with the size that they are given. Raises ConfigError."""
-    spec = _photo_input(inputs)
+    spec = photo_input(inputs)
+    if spec is None or len(spec.shape) != 4:
+        raise ConfigError(
+            f"boxes: a detector needs one input (photos, 3, height, width), but the model takes {_tensors_text(inputs)}"
+        )
     declared = _declared_image_keys(metadata)
     keys = {key: declared[key] for key in ("size", "channels", "channels_last") if key in declared}
-    if spec.shape[1:].count(-1) > 1 and (size := _default_size(metadata)):
-        keys.setdefault("size", size)
     if "size" not in keys and spec.shape[1:].count(-1) > 1:
-        raise ConfigError(
-            f"image.size is missing: input {spec.name!r} takes any size; "
-            "give the height and width of training, as in --image size=640,640"
-        )
+        config = stored_config(metadata)
+        keys["size"] = parse_literal(metadata.get("imgsz", "")) or (config and list(config.size or ()))
+        if not keys["size"]:
+            raise ConfigError(
+                f"image.size is missing: input {spec.name!r} takes any size; "
+                "give the height and width of training, as in --image size=640,640"
+            )
     return declared_input("image", keys | {"scale": [0, 255], "fit": "stretch"}, (spec,))[1]
 
 
@@ -141,22 +146,9 @@ def describe_detector(session: ProbeSession, signature: Signature, suppresses: b
     decode_detections(signature, evidence.values)
     if "classes" in declared and not notes:
         return DescribedDetector(signature, ())
-    summary = f"it is a detector ({detector.text}), and answers photos with boxes of {_class_text(detector)}"
+    shown_classes = format_list([printable(name, 30) for name in detector.classes])
+    summary = f"it is a detector ({detector.text}), and answers photos with boxes of {shown_classes}"
     return DescribedDetector(signature, (summary, *filter(None, [maker.note]), *notes))
-
-
-def _class_text(detector: Detector) -> str:
-    shown = ", ".join(printable(name, 30) for name in detector.classes[:5])
-    return shown + (f" and {len(detector.classes) - 5} more" if len(detector.classes) > 5 else "")
-
-
-def _photo_input(inputs: Sequence[TensorSpec]) -> TensorSpec:
-    spec = photo_input(inputs)
-    if spec is None or len(spec.shape) != 4:
-        raise ConfigError(
-            f"boxes: a detector needs one input (photos, 3, height, width), but the model takes {_tensors_text(inputs)}"
-        )
-    return spec
 
 
 def _declared_image_keys(metadata: Mapping[str, str]) -> Keys:
@@ -164,11 +156,6 @@ def _declared_image_keys(metadata: Mapping[str, str]) -> Keys:
     if not isinstance(keys, dict):
         raise ConfigError('image: expected a dict such as {"scale": [0, 1], "fit": "stretch"}')
     return keys
-
-
-def _default_size(metadata: Mapping[str, str]) -> Any:
-    config = stored_config(metadata)
-    return parse_literal(metadata.get("imgsz", "")) or (list(config.size) if config and config.size else None)
 
 
 def _further_inputs(inputs: Sequence[TensorSpec], photos: TensorSpec, declared: Keys) -> dict[str, str]:
@@ -236,8 +223,7 @@ def _gather_evidence(
     image: Any = declared_input("image", keys, (photos,))[0]
     noise = np.random.default_rng(0).random((1, *photos.shape[1:]), np.float32)
     rows = (noise if photos.datatype.startswith("FP") else noise * 255).astype(DTYPES[photos.datatype])
-    filling = Detector("", (), mask_input=further_inputs.get("mask_input", ""))
-    filling = replace(filling, size_input=further_inputs.get("size_input", ""))
+    filling = replace(Detector("", ()), **further_inputs)
     results = session.run(photo_feed(replace(signature, declared_image=image, detector=filling), rows))
     values = {spec.name: result for spec, result in zip(session.outputs, results, strict=True)}
     outputs = [
@@ -253,10 +239,7 @@ def _gather_evidence(
 
 def _find_maker(form: str | None, evidence: Evidence) -> Maker:
     maker = recognise(evidence)
-    if maker is not None and form is not None and form != maker.boxes["form"]:
-        doubt = f"it looks like the form {maker.boxes['form']}; if its boxes are wrong, push it with that form"
-        return form_defaults(form, evidence)._replace(note=doubt)
-    if maker is None and form is not None:
+    if form is not None and maker is None:
         return form_defaults(form, evidence)
     if maker is None:
         error_type = ConfigError if is_ultralytics(evidence.metadata) else NotADetector
@@ -264,7 +247,10 @@ def _find_maker(form: str | None, evidence: Evidence) -> Maker:
             f"boxes.form is missing: the outputs {_tensors_text(evidence.outputs)} do not tell it; "
             f"give {FORMS_TEXT}, as in --boxes yolo"
         )
-    return maker
+    if form is None or form == maker.boxes["form"]:
+        return maker
+    doubt = f"it looks like the form {maker.boxes['form']}; if its boxes are wrong, push it with that form"
+    return form_defaults(form, evidence)._replace(note=doubt)
 
 
 def _build_detector(keys: Keys, names: list[str], evidence: Evidence) -> tuple[Detector, list[str]]:
@@ -472,21 +458,18 @@ def _with_image(
 ) -> tuple[Signature, list[str]]:
     """Add the declared image, with the maker's defaults for each group of keys that the user has left out."""
     declared = _declared_image_keys(evidence.metadata)
-    defaults = dict(maker.image)
+    defaults = maker.image
     takes_bytes = not photos.datatype.startswith("FP")
     replaced: tuple[str, ...] = _SCALE_KEYS if "scale" in declared or takes_bytes else ()
     if declared.get("fit", defaults.get("fit")) != defaults.get("fit") or "resize" in declared:
         replaced += _FIT_KEYS
     defaults = {key: value for key, value in defaults.items() if key not in replaced and key not in declared}
     keys = defaults | declared
-    missing = [
-        example
-        for is_missing, example in (
-            ("scale" not in keys and not takes_bytes, "--image scale=0,1 (and mean and std, if training used them)"),
-            ("fit" not in keys and "resize" not in keys, "--image fit=stretch (or pad)"),
-        )
-        if is_missing
-    ]
+    missing = []
+    if "scale" not in keys and not takes_bytes:
+        missing.append("--image scale=0,1 (and mean and std, if training used them)")
+    if "fit" not in keys and "resize" not in keys:
+        missing.append("--image fit=stretch (or pad)")
     if missing:
         raise ConfigError(f"image: the file does not tell how photos were prepared; give {' and '.join(missing)}")
     image: Any = declared_input("image", keys, (photos,))[0]

@@ -36,9 +36,7 @@ class RawRows(Struct, frozen=True):
 
     def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """Yield batches of all the model's inputs, in the types that it takes."""
-        scale_inputs = {}
-        if self.scale is not None:  # SCALE_INPUTS are "shift" and "divide"
-            scale_inputs = {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
+        scale_inputs = {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS if self.scale}
         for start in range(0, len(self.labels), BATCH_ROWS):
             yield scale_inputs | {
                 name: np.asarray(rows[start : start + BATCH_ROWS]).astype(session.dtypes[name])

@@ -12,7 +12,7 @@ from onnx import ModelProto, TensorProto
 from fog_common.errors import ConfigError
 from fog_common.wire.api.files import MAX_ONNX_BYTES
 from fog_common.wire.text import printable
-from fog_learning.serving.export.graph import walk_messages
+from fog_learning.serving.export.graph import model_bytes, walk_messages
 
 
 def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
@@ -47,7 +47,7 @@ def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
     except OSError as error:
         raise ConfigError(f"the external data of {file} cannot be read: {error.filename}: {error.strerror}") from None
     data_files = {str(path.relative_to(file.parent.resolve())) for path, *_ in locations}
-    return model.SerializeToString(deterministic=True), sorted(data_files)
+    return model_bytes(model), sorted(data_files)
 
 
 def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:

@@ -23,7 +23,7 @@ from fog_learning.serving.export import OUT_OF_MEMORY_MARKERS
 from fog_learning.serving.export.blocks import cut_into_blocks
 from fog_learning.serving.export.declarations import BOXES_KEY
 from fog_learning.serving.export.detector_signature import describe_detector
-from fog_learning.serving.export.graph import BlockModel, parse_model, serialize
+from fog_learning.serving.export.graph import BlockModel, model_bytes, parse_model, serialize
 from fog_learning.serving.export.heads import head_model
 from fog_learning.serving.export.memory import estimate_session_memory
 from fog_learning.serving.export.probe import ProbeSession, infer_signature, random_inputs
@@ -153,7 +153,7 @@ def build_export_files(model: BlockModel, precision: Precision = "float32", cuts
         return replace(files, export=replace(files.export, borders=borders))
     files = with_blocks(files, names)
     heads = {
-        name: head_model(model, name).SerializeToString(deterministic=True)
+        name: model_bytes(head_model(model, name))
         for name, cut_point in files.export.borders.items()
         if name in model.heads and len(cut_point.crossing or ()) == 1
     }

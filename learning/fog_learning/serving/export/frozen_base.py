@@ -19,6 +19,7 @@ from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import find_base, parse_description
 from fog_learning.models.pretrained.frozen_graph import complete_graph, matching_graph
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
+from fog_learning.serving.export.graph import model_bytes
 from fog_learning.serving.export.result import build_result_model
 
 
@@ -48,7 +49,7 @@ def build_parts(
     if description.tokenizer:
         model.proto.metadata_props.add(key="tokenizer", value=description.tokenizer)
     del model.proto.opset_import[0]  # the base imports the standard operators
-    return base, model.proto.SerializeToString(deterministic=True), float(graph.flops + model.flops)
+    return base, model_bytes(model.proto), float(graph.flops + model.flops)
 
 
 def _read_base(section: Pretrained, files: Mapping[str, str], store: FileStore | None) -> bytes:

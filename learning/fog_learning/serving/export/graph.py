@@ -6,12 +6,23 @@ A node is an ONNX operator, and a `value` is the name of a tensor in the graph.
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 from msgspec import Struct
-from onnx import GraphProto, ModelProto, NodeProto, TensorProto, ValueInfoProto, helper, numpy_helper
+from onnx import (
+    GraphProto,
+    ModelProto,
+    NodeProto,
+    TensorProto,
+    TensorShapeProto,
+    ValueInfoProto,
+    helper,
+    inliner,
+    numpy_helper,
+)
 
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.graph_parts import field_header
@@ -60,6 +71,16 @@ class GraphWriter:
         """Give each row this shape. The leading 0 tells ONNX to keep the size of the batch axis."""
         return self.node("Reshape", [value, self.constant(f"{name}.shape", (0, *shape), np.int64)], name)
 
+    def output(self, name: str, element_type: int, shape: Shape = ()) -> None:
+        """Declare an output whose rows have this shape."""
+        self.graph.output.append(batched_value_info(name, element_type, shape))
+
+    def describe(self, values: Mapping[str, object]) -> None:
+        """Add those values that are not empty to the metadata, as JSON."""
+        for key, value in values.items():
+            if value:
+                self.proto.metadata_props.add(key=key, value=msgspec.json.encode(value).decode())
+
     def add_cut_point(self, block: str, value: str, shape: Shape) -> str:
         """End a block with this value, whose rows have this shape."""
         self.cut_points[block] = batched_value_info(value, TensorProto.FLOAT, shape)
@@ -72,6 +93,16 @@ def parse_model(content: bytes) -> ModelProto:
         return ModelProto.FromString(content)
     except Exception:  # the error's type depends on the build of protobuf
         return ModelProto()
+
+
+def parse_inlined(content: bytes) -> ModelProto:
+    """Parse a valid file, and replace the calls of its functions by their nodes."""
+    model = ModelProto.FromString(content)
+    return inliner.inline_local_functions(model) if model.functions else model
+
+
+def model_bytes(model: ModelProto) -> bytes:
+    return bytes(model.SerializeToString(deterministic=True))
 
 
 def serialize(model: ModelProto) -> bytes:
@@ -107,6 +138,20 @@ def batched_value_info(name: str, element_type: int, shape: Shape) -> ValueInfoP
     return helper.make_tensor_value_info(name, element_type, ["batch", *shape])
 
 
+def axes_of(info: ValueInfoProto) -> Sequence[TensorShapeProto.Dimension]:
+    """Return a tensor's declared axes, which can be changed in place. A free one has the `dim_value` 0."""
+    return list(info.type.tensor_type.shape.dim)
+
+
+def lengths_of(info: ValueInfoProto) -> list[int]:
+    """Return a tensor's declared shape, with 0 for a free axis."""
+    return [axis.dim_value for axis in axes_of(info)]
+
+
+def type_of(info: ValueInfoProto) -> int:
+    return int(info.type.tensor_type.elem_type)
+
+
 def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
     """Yield a node's subgraphs, such as the branches of a condition or the body of a loop."""
     for attribute in node.attribute:
@@ -123,15 +168,18 @@ def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
             yield from all_nodes(graph.node)
 
 
+def names_read(node: NodeProto) -> set[str]:
+    """Return the inputs of a node and of the nodes in its subgraphs."""
+    return {name for nested_node in all_nodes([node]) for name in nested_node.input if name}
+
+
 def walk_messages(message: Any) -> Iterator[Any]:
     """Yield a protobuf message and all messages nested in it, so that no tensor or node can be missed."""
     yield message
     if not isinstance(message, TensorProto):
         for field, value in message.ListFields():
             if field.message_type is not None:
-                is_single_message = hasattr(value, "ListFields")
-                children = [value] if is_single_message else value
-                for child in children:
+                for child in [value] if hasattr(value, "ListFields") else value:  # one message, or a list
                     yield from walk_messages(child)
 
 

@@ -12,7 +12,7 @@ from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 
 from fog_learning.core.arrays import Array
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import BlockModel, GraphWriter, batched_value_info
+from fog_learning.serving.export.graph import BlockModel, GraphWriter
 from fog_learning.serving.export.zoo import write_blocks
 
 
@@ -29,7 +29,7 @@ def build_side_heads(
         cut_point = cut_points[head.after]
         writer.graph.input.append(cut_point)
         scores = write_blocks(writer, cut_point.name, head.spec, weights)
-        writer.graph.output.append(batched_value_info(scores, TensorProto.FLOAT, (spec.classes,)))
+        writer.output(scores, TensorProto.FLOAT, (spec.classes,))
         models[head.after] = BlockModel(writer.proto, writer.cut_points, head.spec.flops)
     return models
 

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 from msgspec import UNSET, Struct, field
 from msgspec.structs import replace
-from onnx import ModelProto, TensorProto, helper
+from onnx import ModelProto, TensorProto
 
 from fog_common.disclosure import Problem, problem_of, public, wrap_problem
 from fog_common.errors import ConfigError, OpError
@@ -27,10 +27,10 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.model_card import check_base_digest
 from fog_learning.serving.export.backend import ExportBackend
 from fog_learning.serving.export.comparison import check_against_module
-from fog_learning.serving.export.declarations import apply_declarations
+from fog_learning.serving.export.declarations import apply_declarations, set_metadata
 from fog_learning.serving.export.detector_file import declare_detector
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.graph import OPSET, BlockModel, strip_source_info
+from fog_learning.serving.export.graph import OPSET, BlockModel, axes_of, model_bytes, strip_source_info
 from fog_learning.serving.export.learner_classes import assign_classes_to_output
 from fog_learning.serving.export.learner_file import check_learner_file
 from fog_learning.serving.export.precision import with_float16
@@ -148,7 +148,7 @@ def write_and_check_export(
     if precision == "float16":
         proto = with_float16(BlockModel(proto, {})).proto  # {}: the model has no points at which it can be split
     with _mark_errors_public():
-        files = check_learner_file(proto.SerializeToString(deterministic=True))
+        files = check_learner_file(model_bytes(proto))
     # If the Learner declares an image or sound input, the declared range of values is compared with real inputs. A
     # mismatch is an error for its example input, but only a note for a training batch.
     declared_media_input = files.export.signature.declared_input
@@ -189,7 +189,7 @@ def _fix_class_axis(proto: ModelProto, report: ExportReport, arrays: Mapping[str
         return
     (class_count,) = class_counts
     for info in proto.graph.output:
-        dims = info.type.tensor_type.shape.dim
+        dims = axes_of(info)
         row_shapes = {arrays.get(f"{title}/{info.name}", np.empty(0)).shape[1:] for title in report.test_case_titles}
         if len(dims) == 2 and row_shapes == {(class_count,)}:
             dims[1].dim_value = class_count
@@ -213,6 +213,5 @@ def _write_feature_names(proto: ModelProto, features: list[str], first_input: Te
             f"but {first_input.name!r} is {list(first_input.shape)}"
         )
         return [note]
-    metadata = {prop.key: prop.value for prop in proto.metadata_props}
-    helper.set_model_props(proto, metadata | {"features": msgspec.json.encode(features).decode()})
+    set_metadata(proto, "features", msgspec.json.encode(features).decode())
     return []

@@ -10,7 +10,7 @@ from graphlib import CycleError, TopologicalSorter
 
 from onnx import GraphProto
 
-from fog_learning.serving.export.graph import parse_model, subgraphs
+from fog_learning.serving.export.graph import model_bytes, parse_model, subgraphs
 from fog_learning.serving.export.screening import MAX_GRAPH_NODES
 
 
@@ -21,7 +21,7 @@ def with_sorted_nodes(content: bytes) -> bytes:
         has_changed, _ = _sort(model.graph)
     except CycleError:
         return content
-    return bytes(model.SerializeToString(deterministic=True)) if has_changed else content
+    return model_bytes(model) if has_changed else content
 
 
 def _sort(graph: GraphProto) -> tuple[bool, set[str]]:

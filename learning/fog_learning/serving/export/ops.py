@@ -100,10 +100,8 @@ def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     degradation = {name: float(value) for name, value in params.items() if name not in (EXAMPLES, EXIT_ROWS)}
     table = files.export.exit_table if params.get(EXIT_ROWS) else None
     export = replace(files.export, lost=degradation, held_out_rows=int(params.get(EXAMPLES, 0)), exit_table=table)
-    outputs = {EXPORTS: msgspec.json.encode([export])}
-    for index, content in enumerate(files.contents.values()):
-        outputs[f"file-{index}"] = content
-    return outputs, {}
+    parts = {f"file-{index}": content for index, content in enumerate(files.contents.values())}
+    return {EXPORTS: msgspec.json.encode([export])} | parts, {}
 
 
 def _build_float32_model(backend: ExportBackend, source: bytes) -> BlockModel:

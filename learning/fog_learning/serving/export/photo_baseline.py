@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 from onnx import TensorProto, helper
 
@@ -14,7 +13,7 @@ from fog_learning.models.baseline import THRESHOLD_SCORE
 from fog_learning.models.layers import Shape
 from fog_learning.models.photo_baseline import SCORED_PATCHES, PhotoBaselines
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
-from fog_learning.serving.export.graph import BlockModel, ExpressionWriter, batched_value_info
+from fog_learning.serving.export.graph import BlockModel, ExpressionWriter
 from fog_learning.sums.baseline.photos.outputs import SceneScorer
 
 
@@ -44,14 +43,9 @@ def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Input
     patch_scores = add("ReduceSumSquare", add("MatMul", offsets, whitening), [2], keepdims=0)
     write_distance_score(writer, patch_scores, places, SCORED_PATCHES)
     add("Not", add("LessOrEqual", SCORE_OUTPUT, THRESHOLD_SCORE), name=ANOMALY_OUTPUT)
-    writer.graph.output.append(batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()))
-    writer.graph.output.append(batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ()))
+    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
+    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
     write_worst_region(writer, patch_scores, grid)
-    writer.graph.output.append(batched_value_info(MACHINE_OUTPUT, TensorProto.INT64, ()))
-    for key, value in {
-        "image": inputs.image or None,
-        "baselines": model.for_signature(),
-        THRESHOLD_KEY: THRESHOLD_SCORE,
-    }.items():
-        writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(value).decode())
+    writer.output(MACHINE_OUTPUT, TensorProto.INT64)
+    writer.describe({"image": inputs.image, "baselines": model.for_signature(), THRESHOLD_KEY: THRESHOLD_SCORE})
     return BlockModel(writer.proto, {}, 2 * places * width * (width + len(scenes)))

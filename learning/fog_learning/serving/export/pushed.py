@@ -34,7 +34,15 @@ from fog_learning.serving.export.detector_file import declares_only_image, fix_i
 from fog_learning.serving.export.detector_makers import task_without_boxes
 from fog_learning.serving.export.detector_signature import NotADetector, describe_detector
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
-from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model, required_inputs
+from fog_learning.serving.export.graph import (
+    OPSET,
+    all_nodes,
+    axes_of,
+    model_bytes,
+    parse_model,
+    required_inputs,
+    type_of,
+)
 from fog_learning.serving.export.literals import parse_literal
 from fog_learning.serving.export.node_order import with_sorted_nodes
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
@@ -173,7 +181,7 @@ def check_pushed_file(content: bytes) -> ExportFiles:
         # A declared detector may have its own NMS, and its free axes get the size of its photos.
         write_boxes_declaration(model, {})
         try:
-            return _check_file(model.SerializeToString(deterministic=True))
+            return _check_file(model_bytes(model))
         except NotADetector:
             if has_suppression(model):
                 raise
@@ -222,7 +230,7 @@ def _without_zip_maps(content: bytes) -> bytes:
     if all(node.op_type != "ZipMap" for node in model.graph.node):
         return content
     screen_model(content)  # refuse an invalid or unsupported graph before rewriting it
-    return bytes(model.SerializeToString(deterministic=True)) if remove_zip_maps(model) else content
+    return model_bytes(model) if remove_zip_maps(model) else content
 
 
 def _with_declared_sizes(content: bytes) -> bytes:
@@ -235,9 +243,7 @@ def _with_declared_sizes(content: bytes) -> bytes:
         fix_input_sizes(model)
     else:
         apply_declared_shape(model)
-    if original_inputs == list(map(tensor_spec, model.graph.input)):
-        return content
-    return bytes(model.SerializeToString(deterministic=True))
+    return content if original_inputs == list(map(tensor_spec, model.graph.input)) else model_bytes(model)
 
 
 def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, tuple[int, ...]]:
@@ -271,10 +277,10 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
         batched_shape = numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))
         graph.node.append(helper.make_node("Constant", [], [shape_name], value=batched_shape))
         graph.node.append(helper.make_node("Reshape", [squeezed_name, shape_name], [info.name]))
-        info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
+        info.type.CopyFrom(helper.make_tensor_type_proto(type_of(info), [None, *squeezed[info.name]]))
     del graph.value_info[:]
     ensure_standard_opset(model)
-    return bytes(model.SerializeToString(deterministic=True))
+    return model_bytes(model)
 
 
 def _has_batch_of_one_built_in(session: ProbeSession, signature: Signature) -> bool:
@@ -284,12 +290,11 @@ def _has_batch_of_one_built_in(session: ProbeSession, signature: Signature) -> b
     """
     if any(spec.shape[:1] != (-1,) for spec in signature.inputs):
         return False
-    row_count = 2
-    feed = random_inputs(session, row_count, 0, signature.trial_length)
+    feed = random_inputs(session, 2, 0, signature.trial_length)
     try:
         single_results = [
             session.run(feed | {spec.name: feed[spec.name][row : row + 1] for spec in signature.inputs})
-            for row in range(row_count)
+            for row in (0, 1)
         ]
     except ConfigError:
         return False
@@ -310,13 +315,13 @@ def _with_batch_of_one(content: bytes) -> bytes:
     """Return the model with 1 as the declared number of rows."""
     model = ModelProto.FromString(content)
     inputs = required_inputs(model.graph)
-    batch_names = {axis.dim_param for info in inputs for axis in info.type.tensor_type.shape.dim[:1]}
+    batch_names = {axis.dim_param for info in inputs for axis in axes_of(info)[:1]}
     for info in (*inputs, *model.graph.output):
-        for axis in info.type.tensor_type.shape.dim[:1]:
+        for axis in axes_of(info)[:1]:
             if info in inputs or (axis.dim_param and axis.dim_param in batch_names):
                 axis.dim_value = 1
     del model.graph.value_info[:]
-    return bytes(model.SerializeToString(deterministic=True))
+    return model_bytes(model)
 
 
 def _unused_name(graph: GraphProto, candidate: str) -> str:
@@ -355,10 +360,8 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
     label = signature.label
     model_labels = label.values if label else ()
     if label and label.output == signature.outputs[0].name:
-        notes = []
-        if text is not None:
-            notes.append("the metadata `classes` is not used, as the model gives no score for each class")
-        return replace(signature, classes=()), notes
+        note = "the metadata `classes` is not used, as the model gives no score for each class"
+        return replace(signature, classes=()), [] if text is None else [note]
     fallback_signature = replace(signature, classes=model_labels)
     if text is None:
         return fallback_signature, []
@@ -388,17 +391,18 @@ def _with_label(signature: Signature, graph: GraphProto) -> Signature:
         for spec in signature.outputs
         if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,))
     )
-    candidates = (_find_label(graph, spec.name) for spec in scalar_outputs)
-    labels = [label for label in candidates if label]
+    labels = [found for spec in scalar_outputs if (found := _find_label(graph, spec.name))]
     if len(labels) != 1:
         return signature
     (label,) = labels
-    matrices = [
+    matching = [
         spec
         for spec in signature.outputs
-        if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1
+        if spec.datatype.startswith("FP")
+        and len(spec.shape) == 2
+        and spec.shape[1] > 1
+        and len(label.values) in (0, spec.shape[1])
     ]
-    matching = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
     if not matching:
         if label.values and label.output == signature.outputs[0].name:
             return replace(signature, label=label)

@@ -55,7 +55,7 @@ from fog_learning.serving.export.baseline import build_baseline_model
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.declarations import write_detector_declaration, write_sound_declaration
 from fog_learning.serving.export.detector_head import write_detector_head
-from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, GraphWriter, batched_value_info
+from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, GraphWriter
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.photo_baseline import build_photo_baseline_model
 from fog_learning.serving.export.scale import write_output, write_scaled_input
@@ -98,12 +98,8 @@ def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: M
     )
     # Negating the comparison makes a NaN score an anomaly.
     writer.node("Not", [is_normal], ANOMALY_OUTPUT)
-    writer.graph.output.extend(
-        [
-            batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()),
-            batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ()),
-        ]
-    )
+    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
+    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
     if has_patches(spec):
         write_worst_region(writer, value, spec.input_shape[1:])
         writer.proto.metadata_props.add(key=THRESHOLD_KEY, value=str(threshold))
@@ -208,21 +204,20 @@ def build_result_model(
         write_output(writer, value, inputs, spec.classes)
     else:
         _write_anomaly_outputs(writer, scaled, value, spec, threshold)
-    media = () if sources else (("image", inputs.image), ("text", inputs.text))
     if not sources and (sound := recorded_sound(inputs)):
         write_sound_declaration(writer.proto, sound)
-    # `windows` says how a client cuts a time series into examples.
-    descriptions = (("classes", classes), ("features", features), ("windows", inputs.windows), *media)
-    training_table = None if sources else _training_table(inputs)
-    conventions = None if inputs.conventions == TableConventions() else inputs.conventions
-    of_tables = (
-        ("conventions", conventions),
-        (TRAINING_TABLE_KEY, training_table),
-        ("needs_names", inputs.needs_names),
+    writer.describe(
+        {
+            "classes": classes,
+            "features": features,
+            "windows": inputs.windows,  # how a client cuts a time series into examples
+            "image": not sources and inputs.image,
+            "text": not sources and inputs.text,
+            "conventions": inputs.conventions != TableConventions() and inputs.conventions,
+            TRAINING_TABLE_KEY: not sources and _training_table(inputs),
+            "needs_names": inputs.needs_names,
+        }
     )
-    for key, description in (*descriptions, *of_tables):
-        if description:
-            writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, heads)
 
 
@@ -245,7 +240,7 @@ def _build_detector(writer: GraphWriter, card: ModelCard, inputs: Inputs, arrays
     min_score = DEFAULT_MIN_SCORE if card.min_score is msgspec.UNSET else card.min_score
     detector = Detector("yolo", output_names(card, inputs, spec), min_score, DETECTOR_MAX_OVERLAP)
     write_detector_declaration(writer.proto, detector)
-    writer.proto.metadata_props.add(key="image", value=msgspec.json.encode(inputs.image).decode())
+    writer.describe({"image": inputs.image})
     return BlockModel(writer.proto, writer.cut_points, spec.flops)
 
 

@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from math import nan, tau
 from typing import Final
 
-import msgspec
 import numpy as np
 from onnx import ModelProto, TensorProto, helper, numpy_helper
 
@@ -22,7 +21,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs, Scale
 from fog_learning.core.model_card import needs_float64
 from fog_learning.data.requests.served_columns import served_columns
-from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
+from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info, lengths_of, model_bytes
 
 STRING_INPUT: Final = "words"
 """The name of the input that takes the categorical (string) columns."""
@@ -37,7 +36,7 @@ def write_columns(
 
     `name` is the name of the numeric input, in which `missing_numbers` count as NaN.
     """
-    writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
+    writer.describe({"columns": served_columns(columns)})
     numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
     time_columns = [index for index, column in enumerate(columns) if column.kind == "time"]
     word_columns = [index for index, column in enumerate(columns) if column.kind == "word"]
@@ -165,7 +164,7 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
     name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
     # `cut_points` holds the output of each block of layers, and the last block now ends here.
     block, scores = next(reversed(writer.cut_points.items()))
-    shape = tuple(dim.dim_value for dim in scores.type.tensor_type.shape.dim[1:]) if inputs.label_shape else (outputs,)
+    shape = tuple(lengths_of(scores)[1:]) if inputs.label_shape else (outputs,)
     writer.cut_points[block] = batched_value_info(writer.node("Identity", [value], name), element_type, shape)
     writer.graph.output.append(writer.cut_points[block])
 
@@ -178,11 +177,11 @@ def embed_scale(content: bytes, scale: Scale) -> bytes:
     model = ModelProto.FromString(content)
     if tuple(info.name for info in model.graph.input[1:]) != SCALE_INPUTS:
         raise ConfigError("the model has its scale inside and takes no node's numbers")
-    columns = model.graph.input[0].type.tensor_type.shape.dim[1].dim_value
-    if len(scale.shift) not in (1, columns) or len(scale.divide) not in (1, columns):
+    columns = lengths_of(model.graph.input[0])[1]
+    if {len(scale.shift), len(scale.divide)} - {1, columns}:
         raise ConfigError(f"the node's scale is not that of the model's {columns} columns or channels")
     del model.graph.input[1:]
     model.graph.initializer.extend(
         numpy_helper.from_array(np.array(getattr(scale, key), np.float64), key) for key in SCALE_INPUTS
     )
-    return bytes(model.SerializeToString(deterministic=True))
+    return model_bytes(model)

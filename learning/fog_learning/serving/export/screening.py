@@ -13,21 +13,22 @@ from math import prod
 from typing import Final
 
 import onnx
-from onnx import (
-    FunctionProto,
-    GraphProto,
-    ModelProto,
-    NodeProto,
-    SparseTensorProto,
-    TensorProto,
-    helper,
-    inliner,
-    numpy_helper,
-)
+from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_learning.serving.export.declarations import BOXES_KEY, model_metadata
-from fog_learning.serving.export.graph import all_nodes, parse_model, required_inputs, subgraphs, walk_messages
+from fog_learning.serving.export.graph import (
+    all_nodes,
+    axes_of,
+    lengths_of,
+    names_read,
+    parse_inlined,
+    parse_model,
+    required_inputs,
+    subgraphs,
+    type_of,
+    walk_messages,
+)
 from fog_learning.serving.export.memory import peak_live_bytes
 from fog_learning.serving.export.suppression import check_selections, has_suppression
 from fog_learning.serving.export.varying_outputs import MASK_INPUT_INDEX
@@ -52,13 +53,13 @@ _STRING_LOOKUP_OPS: Final = {"LabelEncoder", "OneHotEncoder", "CategoryMapper", 
 def check_strings(content: bytes) -> None:
     """Raise ConfigError unless a request's strings are only passed on and looked up. Run `screen_model` first."""
     graph = ModelProto.FromString(content).graph
-    strings = {info.name for info in required_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
+    strings = {info.name for info in required_inputs(graph) if type_of(info) == TensorProto.STRING}
     scalar_constants = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
     for top_level_node in graph.node:
         for node in all_nodes([top_level_node]):
             if strings.isdisjoint(node.input):
                 continue
-            is_standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")
+            is_standard = node.domain in _DOMAINS
             if is_standard and node is top_level_node and _passes_strings_on(node, scalar_constants):
                 strings.update(node.output)
             elif not (is_standard and node.op_type in _STRING_LOOKUP_OPS):
@@ -136,9 +137,7 @@ def screen_model(content: bytes) -> tuple[int, int]:
     del model  # the checker parses a copy of its own
     try:
         onnx.checker.check_model(content)
-        model = parse_model(content)
-        if model.functions:
-            model = inliner.inline_local_functions(model)
+        model = parse_inlined(content)
         if model.functions:
             raise ConfigError(
                 "the model has functions of another opset than its own; export it with its functions inlined"
@@ -224,7 +223,7 @@ class _MaskTracker:
         That is so if it reads a selection or a count, except to take a size or to pass a count on monotonically.
         `is_mask` says that the node itself selects by a request's values.
         """
-        input_names = {name for nested_node in all_nodes([node]) for name in nested_node.input}
+        input_names = names_read(node)
         reads_selection = not self._selected.isdisjoint(input_names)
         reads_count = not self._counts.isdisjoint(input_names)
         passes_through = node.op_type in _PASS_THROUGH_OPS and self._counts.isdisjoint(node.input[1:])
@@ -241,10 +240,7 @@ class _MaskTracker:
 
     def read_in_subgraphs(self, node: NodeProto) -> set[str]:
         """Return the selections and counts that a branch or a loop reads. They are not tracked inside it."""
-        if not any(subgraphs(node)):
-            return set()
-        input_names = {name for nested_node in all_nodes([node]) for name in nested_node.input}
-        return input_names & (self._selected | self._counts)
+        return names_read(node) & (self._selected | self._counts) if any(subgraphs(node)) else set()
 
 
 def _check_data_flow(
@@ -270,10 +266,7 @@ def _check_data_flow(
         if mask_tracker is not None:
             is_mask = bool(size_deciding) and node.op_type in MASK_INPUT_INDEX
             depends_on_request |= mask_tracker.loses_bound(node, is_mask)
-            if is_mask:
-                size_deciding = set()
-            else:
-                size_deciding |= mask_tracker.read_in_subgraphs(node)
+            size_deciding = set() if is_mask else size_deciding | mask_tracker.read_in_subgraphs(node)
         is_loop = node.op_type == "Loop"
         if is_loop and not _is_valid_bound(constants.get(node.input[0])):
             raise ConfigError(f"the model has a loop without a constant bound of at most {MAX_ITERATIONS} iterations")
@@ -339,7 +332,7 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
     )
     del model.graph.value_info[:]
     for info in required_inputs(model.graph):
-        for dim in info.type.tensor_type.shape.dim[:1]:
+        for dim in axes_of(info)[:1]:
             dim.dim_value = max(dim.dim_value, 1)
     try:
         graph = onnx.shape_inference.infer_shapes(model, data_prop=True).graph
@@ -348,10 +341,8 @@ def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int,
     sizes = {}
     for scope in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
         for info in (*required_inputs(scope), *scope.value_info, *scope.output):
-            if element_type := info.type.tensor_type.elem_type:
-                element_count = _checked_element_count(
-                    info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim]
-                )
+            if element_type := type_of(info):
+                element_count = _checked_element_count(info.name, [max(length, 1) for length in lengths_of(info)])
                 sizes[info.name] = element_count * helper.tensor_dtype_to_np_dtype(element_type).itemsize
     constant_bytes += sum(size for name, size in sizes.items() if name not in request_dependent)
     activation_sizes = {name: size for name, size in sizes.items() if name in request_dependent}

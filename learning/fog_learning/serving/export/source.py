@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving.deployment import ExitHead, Export
+from fog_common.wire.serving.deployment import CutPoint, ExitHead, Export
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
@@ -106,7 +106,8 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     if node_export.parts or frozen_base_of(card.model) is not None:
         raise ConfigError("only the coordinator exports a model from sums that has a pretrained base")
     if card.learner is not UNSET:
-        return _with_stored_blocks(_check_learner_export(node_export, store), store, {})
+        export = _check_learner_export(node_export, store)
+        return _with_stored_blocks(export, load_file(store, export.whole), store, {})
     model = build_result_model(
         source,
         card,
@@ -130,9 +131,14 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if reason := degradation_problem(node_export.precision, node_export.lost, node_export.held_out_rows, "the node"):
         raise ConfigError(reason)
-    claimed = replace(measured, precision=node_export.precision, flops=node_export.flops, lost=node_export.lost)
-    names = {name: cut_point.tensor.name for name, cut_point in node_export.borders.items()}
-    checked = _with_stored_blocks(replace(claimed, held_out_rows=node_export.held_out_rows), store, names)
+    claimed = replace(
+        measured,
+        precision=node_export.precision,
+        flops=node_export.flops,
+        lost=node_export.lost,
+        held_out_rows=node_export.held_out_rows,
+    )
+    checked = _with_stored_blocks(claimed, load_file(store, claimed.whole), store, node_export.borders)
     checked = replace(checked, exits=node_export.exits)
     return _with_exit_table(replace(checked, exits=_check_side_heads(checked, model, store)), node_export)
 
@@ -141,18 +147,16 @@ def _cut_again(stored: Export, store: FileStore, content: bytes) -> Export:
     """Give a stored export, whose whole file is `content`, new blocks and a new estimate. All else stays as it is."""
     measured = check_onnx_file(content).export
     export = replace(stored, memory=measured.memory, memory_bytes=measured.memory_bytes, blocks={}, borders={})
-    export, blocks = cut_into_blocks(export, content, {name: each.tensor.name for name, each in stored.borders.items()})
-    for block in blocks.values():
-        store.put(block)
+    export = _with_stored_blocks(export, content, store, stored.borders)
     if any(name not in export.borders for name in stored.borders if len(stored.borders) > 1):
         raise ConfigError("it would lose some of its blocks")
     return export
 
 
-def _with_stored_blocks(export: Export, store: FileStore, names: Mapping[str, str]) -> Export:
-    export, contents = cut_into_blocks(export, load_file(store, export.whole), names)
-    for content in contents.values():
-        store.put(content)
+def _with_stored_blocks(export: Export, content: bytes, store: FileStore, borders: Mapping[str, CutPoint]) -> Export:
+    export, blocks = cut_into_blocks(export, content, {name: each.tensor.name for name, each in borders.items()})
+    for block in blocks.values():
+        store.put(block)
     return export
 
 
@@ -193,10 +197,8 @@ def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) 
 
 def _with_exit_table(export: Export, node_export: Export) -> Export:
     """Return the export with the exit table that a node has measured on the same files."""
-    if (
-        len({frozenset((each.whole, *(head.file for head in each.exits.values()))) for each in (export, node_export)})
-        > 1
-    ):
+    ours, theirs = ({each.whole, *(head.file for head in each.exits.values())} for each in (export, node_export))
+    if ours != theirs:
         raise ConfigError(
             "the node's float32 files are not those of the coordinator; give both the same version of foglearn"
         )

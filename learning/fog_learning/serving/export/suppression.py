@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from typing import Final
 
 import numpy as np
-from onnx import GraphProto, ModelProto, NodeProto, helper, inliner, numpy_helper
+from onnx import GraphProto, ModelProto, NodeProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.graph import all_nodes, required_inputs, subgraphs
+from fog_learning.serving.export.graph import all_nodes, model_bytes, parse_inlined, required_inputs, subgraphs
 
 _NMS: Final = "NonMaxSuppression"
 SELECTING_OPS: Final = frozenset(
@@ -96,7 +96,7 @@ def _spread(graph: GraphProto, dependent: set[str]) -> None:
 
 def with_every_box(content: bytes) -> bytes:
     """Return the model changed so that its masks select everything and its NMS suppresses nothing."""
-    model = _inlined(content)
+    model = parse_inlined(content)
     for graph, position, node in _nodes_last_first(model.graph):
         if node.op_type == _NMS:
             del node.input[3:]
@@ -108,23 +108,18 @@ def with_every_box(content: bytes) -> bytes:
             true = numpy_helper.from_array(np.array([True]))
             graph.node.insert(position, helper.make_node("ConstantOfShape", [shape], [full], value=true))
             graph.node.insert(position, helper.make_node("Shape", [mask], [shape]))
-    return bytes(model.SerializeToString())
+    return model_bytes(model)
 
 
 def with_no_box(content: bytes) -> bytes | None:
     """Return the model changed so that no box reaches the score threshold of its NMS, or None if that has none."""
-    model = _inlined(content)
+    model = parse_inlined(content)
     has_threshold = False
     for graph, position, node in _nodes_last_first(model.graph):
         if node.op_type == _NMS and any(node.input[4:]):
             node.input[4] = _insert_constant(graph, position, f"{node.output[0]}.threshold", np.inf)
             has_threshold = True
-    return bytes(model.SerializeToString()) if has_threshold else None
-
-
-def _inlined(content: bytes) -> ModelProto:
-    model = ModelProto.FromString(content)
-    return inliner.inline_local_functions(model) if model.functions else model
+    return model_bytes(model) if has_threshold else None
 
 
 def _nodes_last_first(graph: GraphProto) -> Iterator[tuple[GraphProto, int, NodeProto]]:

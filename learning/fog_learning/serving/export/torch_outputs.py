@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Final
+from typing import Any
 
 from torch import Tensor
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_common.wire.text import format_list
 
-_MAX_LISTED_NAMES: Final = 5
 OutputPath = tuple[str | int, ...]
 """The keys and indices that lead to a part of a module's result."""
 
@@ -61,9 +61,7 @@ def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list
     ]
     if not non_tensors:
         return []
-    listed = ", ".join(non_tensors[:_MAX_LISTED_NAMES])
-    if len(non_tensors) > _MAX_LISTED_NAMES:
-        listed += f" and {len(non_tensors) - _MAX_LISTED_NAMES} more"
+    listed = format_list(non_tensors)
     return [f"outputs that are no tensors are not served: {listed}; return tensors to serve them"]
 
 

@@ -226,12 +226,11 @@ def _export_problem(error: BaseException, title: str) -> Problem:
 
 def _user_code_location(error: BaseException) -> str:
     """Return the last line of the user's code in the traceback, formatted for a message, or an empty string."""
-    frames = traceback.extract_tb(error.__traceback__)
     # The folders of installed packages, of the standard library, and of foglearn.
     libraries = (Path(torch.__file__).parents[1], Path(os.__file__).parent, Path(__file__).parents[2])
     user_frames = [
         frame
-        for frame in frames
+        for frame in traceback.extract_tb(error.__traceback__)
         if frame.line
         and Path(frame.filename).is_file()
         and not any(map(Path(frame.filename).is_relative_to, libraries))

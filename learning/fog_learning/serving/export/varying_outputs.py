@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 import numpy as np
-from onnx import ModelProto, TensorProto, ValueInfoProto, helper, inliner, numpy_helper
+from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX
-from fog_learning.serving.export.graph import required_inputs, subgraphs
+from fog_learning.serving.export.graph import lengths_of, model_bytes, parse_inlined, required_inputs, subgraphs
 
 MASK_INPUT_INDEX: Final = {"NonZero": 0, "Compress": 1}
 """The position of the mask among each selecting operator's inputs. The mask's size bounds the selection."""
@@ -25,9 +25,7 @@ def with_all_true_masks(content: bytes) -> bytes | None:
     """
     if not any(operator.encode() in content for operator in MASK_INPUT_INDEX):
         return None
-    model = ModelProto.FromString(content)
-    if model.functions:
-        model = inliner.inline_local_functions(model)
+    model = parse_inlined(content)
     nodes = []
     request_dependent = {info.name for info in required_inputs(model.graph)}
     for index, node in enumerate(model.graph.node):
@@ -50,7 +48,7 @@ def with_all_true_masks(content: bytes) -> bytes | None:
         return None
     new_graph = helper.make_graph(nodes, "costliest", model.graph.input, model.graph.output, model.graph.initializer)
     worst_case = helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import)
-    return bytes(worst_case.SerializeToString())
+    return model_bytes(worst_case)
 
 
 def add_length_outputs(proto: ModelProto) -> None:
@@ -59,18 +57,12 @@ def add_length_outputs(proto: ModelProto) -> None:
     The server can then pad the outputs of several rows to one length.
     """
     graph = proto.graph
-    input_shapes = [_shape(info) for info in required_inputs(graph)]
-    output_shapes = [_shape(info) for info in graph.output]
+    input_shapes = [lengths_of(info) for info in required_inputs(graph)]
+    output_shapes = [lengths_of(info) for info in graph.output]
     takes_one_fixed_row = all(shape[:1] == [1] and all(shape) for shape in input_shapes)
     only_second_axis_varies = all(shape[:1] == [1] and all(shape[2:]) for shape in output_shapes)
     if not takes_one_fixed_row or not only_second_axis_varies:
         return
-    varying_outputs = [info.name for info, shape in zip(graph.output, output_shapes, strict=True) if not all(shape)]
-    for name in varying_outputs:
+    for name in [info.name for info in graph.output if not all(lengths_of(info))]:
         graph.node.append(helper.make_node("Shape", [name], [name + LENGTH_SUFFIX], start=1, end=2))
         graph.output.append(helper.make_tensor_value_info(name + LENGTH_SUFFIX, TensorProto.INT64, [1]))
-
-
-def _shape(info: ValueInfoProto) -> list[int]:
-    """Return a tensor's declared shape, with 0 for an axis of variable length."""
-    return [dim.dim_value for dim in info.type.tensor_type.shape.dim]

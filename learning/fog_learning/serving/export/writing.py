@@ -162,10 +162,7 @@ def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
     if isinstance(value, Mapping) and (
         len(value) == 1 or not all(isinstance(item, Integral) for item in value.values())
     ):
-        by_output = {}
-        for output, declared_names in value.items():
-            if names := _parse_names(declared_names):
-                by_output[str(output)] = names
+        by_output = {str(output): names for output, declared in value.items() if (names := _parse_names(declared))}
         if len(by_output) == len(value):
             return by_output
     notes.append(

@@ -177,11 +177,8 @@ def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple
     if len(row_shape) == 1:
         input_channels = row_shape[0] / prod(size) if size and row_shape[0] > 0 else -1
         sides = (-1, -1)
-    elif len(row_shape) == 2:
-        input_channels = 1
-        sides = (row_shape[0], row_shape[1])
-    elif channels_last:
-        input_channels = row_shape[2]
+    elif len(row_shape) == 2 or channels_last:
+        input_channels = prod(row_shape[2:])
         sides = (row_shape[0], row_shape[1])
     else:
         input_channels = row_shape[0]
@@ -229,16 +226,11 @@ def _image_scale(
     span = high - low
     # A common mistake is to give statistics for pixels from 0 to 1 together with a scale from 0 to 255.
     meant_for_unit_range = mean and std and span > 100 and max(*mean, *std) < 1
+    problem = f"is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std"
     if any(not low <= channel_mean <= high for channel_mean in mean) or meant_for_unit_range:
-        raise ConfigError(
-            f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; "
-            "`scale` is the range before mean and std"
-        )
+        raise ConfigError(f"image.mean: {list(mean)} {problem}")
     if any(channel_std > 2 * span for channel_std in std):
-        raise ConfigError(
-            f"image.std: {list(std)} is not that of pixels from {low:g} to {high:g}; "
-            "`scale` is the range before mean and std"
-        )
+        raise ConfigError(f"image.std: {list(std)} {problem}")
     return scale, mean, std
 
 
@@ -267,17 +259,18 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
             f"sound: {_describe_input(spec)}, which is not one channel of samples; "
             "compute features such as a spectrogram in the model"
         )
-    if keys.length is None and lengths_other_than_1[0] < 0:
+    (input_length,) = lengths_other_than_1
+    if keys.length is None and input_length < 0:
         raise ConfigError(
             f"sound.length is missing: {_describe_input(spec)}, which does not tell it; give the number of samples"
         )
-    if keys.length is not None and lengths_other_than_1[0] not in (-1, keys.length):
+    if keys.length is not None and input_length not in (-1, keys.length):
         raise ConfigError(f"sound.length: {_describe_input(spec)}, not {keys.length} samples; leave the key out")
     scale = keys.scale or (INT16_RANGE if spec.datatype == "INT16" else (-1, 1))
     is_unit_range_of_floats = scale == (-1, 1) and spec.datatype != "INT16"
     if scale != INT16_RANGE and not is_unit_range_of_floats:
         raise ConfigError("sound.scale: expected [-32768, 32767], or for an input of floats also [-1, 1]")
-    length = keys.length or lengths_other_than_1[0]
+    length = keys.length or input_length
     return SoundInput(keys.rate, length, scale, keys.min_length), tuple(
         1 if size == 1 else length for size in row_shape
     )

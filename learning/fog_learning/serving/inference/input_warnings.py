@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from fog_common.grouping import grouped
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.messages import AMBIGUOUS_NUMBER, UNKNOWN_WORD, InputWarning
@@ -14,9 +15,7 @@ def warning_texts(warnings: Iterable[InputWarning]) -> list[str]:
 
     The warnings may come from several requests, in the order of their rows.
     """
-    groups: dict[tuple[str, str], list[InputWarning]] = {}
-    for warning in warnings:
-        groups.setdefault((warning.kind, warning.column), []).append(warning)
+    groups = grouped(((warning.kind, warning.column), warning) for warning in warnings)
     texts = []
     for (kind, column), group in groups.items():
         other_rows = sum(warning.rows for warning in group) - 1

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import onnxruntime
@@ -75,8 +77,7 @@ class CpuGraph:
             if "Available memory of" in str(error):
                 raise BadRun("it needs more memory than method.run_mb allows or is free; send smaller inputs") from None
             if operator := _FAILED_OPERATOR.search(str(error)):
-                operator_type, operator_name = operator.groups()
-                where = f"{operator_type} {printable(operator_name, 100)}".rstrip()
+                where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
                 raise BadRun(
                     f"its operator {where} cannot take these inputs; check their sizes and the range of indices"
                 ) from error
@@ -90,9 +91,14 @@ class CpuGraph:
         """
         if self._modelled_s is not None:
             return self._modelled_s
-        started_at = time.thread_time()
-        try:
-            self._session.run(outputs, feed)
-        except Exception as error:
-            raise OpError(f"a timed run failed: {type(error).__name__}") from None
-        return time.thread_time() - started_at
+        return thread_seconds(partial(self._session.run, outputs, feed))
+
+
+def thread_seconds(run: Callable[[], object]) -> float:
+    """Return this thread's CPU time for a run. An error leaves out the runtime's message, which may quote an input."""
+    started_at = time.thread_time()
+    try:
+        run()
+    except Exception as error:
+        raise OpError(f"a timed run failed: {type(error).__name__}") from None
+    return time.thread_time() - started_at

@@ -87,28 +87,27 @@ def _flops(work: Workload, params: Arguments) -> float:
     return float(params["flops"])
 
 
+def _op(name: str, module: str, function: str = "", family: str = "infer", files: bool = False) -> Op:
+    """`family` groups the ops in telemetry, and `files` gives one the node's file store."""
+    return Op(
+        name=name, function=f"{module}:{function or name}", family=family, engine="onnx", flops=_flops, files=files
+    )
+
+
 _MODEL_OPS_MODULE: Final = "fog_learning.serving.runtime.model_ops"
 _BLOCK_OPS_MODULE: Final = "fog_learning.serving.runtime.block_ops"
 _LOADING_MODULE: Final = "fog_learning.serving.runtime.block_loading"
 _OFFLOAD_OPS_MODULE: Final = "fog_learning.serving.runtime.offload_ops"
-# `family` groups the ops in telemetry, `engine` chooses their backend, and `files` gives them the node's file store.
 INFERENCE_OPS: Final = (
-    Op(name="load", function=f"{_MODEL_OPS_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
-    Op(name="infer", function=f"{_MODEL_OPS_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
-    Op(name="interrupt", function=f"{_MODEL_OPS_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
-    Op(name="shadow", function=f"{_MODEL_OPS_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
-    Op(
-        name="load_blocks",
-        function=f"{_LOADING_MODULE}:load_blocks",
-        family="load",
-        engine="onnx",
-        flops=_flops,
-        files=True,
-    ),
-    Op(name="begin", function=f"{_BLOCK_OPS_MODULE}:begin", family="infer", engine="onnx", flops=_flops),
-    Op(name="finish", function=f"{_BLOCK_OPS_MODULE}:finish", family="infer", engine="onnx", flops=_flops),
-    Op(name="advance", function=f"{_BLOCK_OPS_MODULE}:advance", family="infer", engine="onnx", flops=_flops),
-    Op(name="time_blocks", function=f"{_LOADING_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
-    Op(name="compress", function=f"{_OFFLOAD_OPS_MODULE}:compress_frame", family="infer", engine="onnx", flops=_flops),
-    Op(name="answer", function=f"{_OFFLOAD_OPS_MODULE}:answer_forwarded", family="infer", engine="onnx", flops=_flops),
+    _op("load", _MODEL_OPS_MODULE, family="load", files=True),
+    _op("infer", _MODEL_OPS_MODULE),
+    _op("interrupt", _MODEL_OPS_MODULE),
+    _op("shadow", _MODEL_OPS_MODULE, family="shadow"),
+    _op("load_blocks", _LOADING_MODULE, family="load", files=True),
+    _op("begin", _BLOCK_OPS_MODULE),
+    _op("finish", _BLOCK_OPS_MODULE),
+    _op("advance", _BLOCK_OPS_MODULE),
+    _op("time_blocks", _LOADING_MODULE, family="load"),
+    _op("compress", _OFFLOAD_OPS_MODULE, function="compress_frame"),
+    _op("answer", _OFFLOAD_OPS_MODULE, function="answer_forwarded"),
 )

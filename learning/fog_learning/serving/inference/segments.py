@@ -110,14 +110,13 @@ class SegmentSession(ModelSession):
     def __init__(self, graphs: BlockGraphs, release: Release, blocks: range, max_batch: int) -> None:
         self.graphs = graphs
         self.blocks = blocks
-        self.compares_first_row = graphs.streams and bool(
-            release.export.signature.batches or (release.export.cutting and release.export.cutting.independent_rows)
-        )
-        self.inputs = crossing_before(release.export, blocks.start)
-        self.outputs = crossing_before(release.export, blocks.stop)
-        signature = release.export.signature
+        export, signature = release.export, release.export.signature
+        self._has_independent_rows = bool(export.cutting and export.cutting.independent_rows)
+        self.compares_first_row = graphs.streams and (signature.batches or self._has_independent_rows)
+        self.inputs = crossing_before(export, blocks.start)
+        self.outputs = crossing_before(export, blocks.stop)
         signature = replace(signature, own_scale=signature.own_scale and 0 in blocks)
-        super().__init__(graphs, replace(release, export=replace(release.export, signature=signature)), max_batch)
+        super().__init__(graphs, replace(release, export=replace(export, signature=signature)), max_batch)
 
     def advance(self, feed: Feed, options: Terminable | None = None) -> tuple[Feed, list[Exit]]:
         return self.graphs.advance(feed | self._scale_inputs, options)
@@ -125,12 +124,7 @@ class SegmentSession(ModelSession):
     def _runs_row_by_row(self, feed: Feed) -> bool:
         """So do long texts, which then overlap along the chain, and need the memory of only one."""
         export, shapes = self._release.export, [array.shape for array in feed.values()]
-        if (
-            export.cutting
-            and export.cutting.independent_rows
-            and len({shape[0] for shape in shapes}) == 1
-            and shapes[0][0] > 1
-        ):
+        if self._has_independent_rows and len({shape[0] for shape in shapes}) == 1 and shapes[0][0] > 1:
             trial_values = sum(prod(tensor.shape) for tensor in crossing_before(export, 0))
             if sum(map(prod, shapes)) > run_rows(export) * trial_values:
                 return True

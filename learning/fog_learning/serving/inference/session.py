@@ -7,7 +7,7 @@ and gives outputs of varying length, so its rows run one by one and the outputs 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from math import prod
 from typing import Any, Final, Protocol
 
@@ -135,19 +135,20 @@ class ModelSession:
 
     def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
-        if not is_media(inputs, self.signature):  # media are files or texts, which the node must decode
+        signature = self.signature
+        if not is_media(inputs, signature):  # media are files or texts, which the node must decode
             feed = feed_of(inputs)
-            if self.signature.baselines:
-                return baseline_feed(self.signature, feed)
+            if signature.baselines:
+                return baseline_feed(signature, feed)
             if self.review:
                 self.review.restore_words(feed)
             return feed
         rows, framings, pieces = decode_media(
-            inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
+            inputs[0], signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
         )
-        feed = photo_feed(self.signature, rows)
-        if self.signature.baselines:
-            feed = baseline_feed(self.signature, {**feed, **feed_of(inputs[1:])})
+        feed = photo_feed(signature, rows)
+        if signature.baselines:
+            feed = baseline_feed(signature, feed | feed_of(inputs[1:]))
         return MediaFeed(feed, framings, pieces)
 
     def finish(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
@@ -199,8 +200,7 @@ class ModelSession:
                     output_bytes += sum(len(text.encode()) for text in output.flat)
             if self.signature.classes and has_nan(outputs[0]):
                 raise BadRun("its outputs hold NaN, so that they name no class")
-            if output_bytes > MAX_TENSOR_BYTES:
-                raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+            _check_output_size(output_bytes)
         if len(outputs_by_chunk) == 1:
             return outputs_by_chunk[0]
         if self._pads_outputs:
@@ -247,12 +247,11 @@ class ModelSession:
         row_count = _row_count(feed)
         stacked: list[NDArray[Any]] = []
         text_bytes = 0
-        for row in range(row_count):
-            outputs = self.run(_single_row(feed, row), options)
+        for row, single_row in enumerate(_chunks(feed, 1)):
+            outputs = self.run(single_row, options)
             parts = [output if output.shape[:1] == (1,) else output[None] for output in outputs]
             text_bytes += sum(len(text.encode()) for part in parts if part.dtype == object for text in part.flat)
-            if row_count * sum(part.nbytes for part in parts) + text_bytes > MAX_TENSOR_BYTES:
-                raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+            _check_output_size(row_count * sum(part.nbytes for part in parts) + text_bytes)
             stacked = stacked or [np.empty((row_count, *part.shape[1:]), part.dtype) for part in parts]
             for output, part in zip(stacked, parts, strict=True):
                 if part.shape[1:] != output.shape[1:]:
@@ -267,7 +266,7 @@ class ModelSession:
     def runs(self, feed: Feed, as_photos: bool = False) -> list[Feed]:
         """Return the feeds that `run` gives to the graph, in order, or with `as_photos` those of `find_boxes`."""
         if (as_photos and not self.signature.batches) or self._runs_row_by_row(feed):
-            return [_single_row(feed, row) for row in range(_row_count(feed))]
+            return list(_chunks(feed, 1))
         return self._split_rows(feed)
 
     def _split_rows(self, feed: Feed) -> list[Feed]:
@@ -277,10 +276,7 @@ class ModelSession:
             return [feed]
         if shortage := memory_shortage(_row_count(feed) // max_rows * CHUNK_OBJECT_BYTES):
             raise BadRun(f"its rows take {shortage}; send fewer at a time")
-        return [
-            {name: array[first : first + max_rows] for name, array in feed.items()}
-            for first in range(0, _row_count(feed), max_rows)
-        ]
+        return list(_chunks(feed, max_rows))
 
     def example_feed(self, rows: int) -> Feed:
         """Return synthetic inputs, with this many rows if the model batches.
@@ -316,8 +312,7 @@ def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
     """Stack the outputs of single rows, zero-padding the second axis. Raises BadRun if the result is too large."""
     by_output = list(zip(*rows, strict=True))
     longest = [max(parts, key=lambda part: part.size) for parts in by_output]
-    if len(rows) * sum(part.nbytes for part in longest) > MAX_TENSOR_BYTES:
-        raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+    _check_output_size(len(rows) * sum(part.nbytes for part in longest))
     outputs = [np.full((len(rows), *part.shape[1:]), "" if part.dtype == object else 0, part.dtype) for part in longest]
     for output, parts in zip(outputs, by_output, strict=True):
         for index, part in enumerate(parts):
@@ -326,8 +321,14 @@ def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
     return outputs
 
 
-def _single_row(feed: Feed, row: int) -> Feed:
-    return {name: array[row : row + 1] for name, array in feed.items()}
+def _check_output_size(size_bytes: int) -> None:
+    if size_bytes > MAX_TENSOR_BYTES:
+        raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+
+
+def _chunks(feed: Feed, rows: int) -> Iterator[Feed]:
+    for first in range(0, _row_count(feed), rows):
+        yield {name: array[first : first + rows] for name, array in feed.items()}
 
 
 def _row_count(feed: Feed) -> int:

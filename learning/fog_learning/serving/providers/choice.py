@@ -188,10 +188,7 @@ class AcceleratedGraph:
 
     def check_process(self) -> None:
         """Fall back to the CPU if the provider's process has ended between requests."""
-        if (chosen := self._chosen) is None:
-            return
-        _, remote = chosen
-        if reason := remote.process.exit_reason:
+        if (chosen := self._chosen) and (reason := chosen[1].process.exit_reason):
             self._fall_back_to_cpu(chosen, reason)
 
     def options(self) -> Terminable:
@@ -242,8 +239,7 @@ class AcceleratedGraph:
         with self._lock:
             if self._chosen is not chosen:
                 return
-            name, _ = chosen
-            self._record_failure(name, reason)
+            self._record_failure(chosen[0], reason)
             self._chosen = None
         self._enqueue(self)
 

@@ -65,12 +65,8 @@ def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
             shape = spec.concrete_shape(rows, signature.trial_length)
             dtype = np.dtype(DTYPES[spec.datatype])
             # 0 and 1 are valid as indices and masks, and positive floats also for a logarithm or a division.
-            values: NDArray[Any]
-            if dtype.kind == "f":
-                values = rng.uniform(0.01, max_value, shape)
-            else:
-                min_value = 1 if rows == 1 else 0  # a single row gets only ones
-                values = rng.integers(min_value, 2, shape)
+            min_integer = 1 if rows == 1 else 0  # a single row gets only ones
+            values = rng.uniform(0.01, max_value, shape) if dtype.kind == "f" else rng.integers(min_integer, 2, shape)
             feed[spec.name] = values.astype(dtype)
         yield feed
 

@@ -183,13 +183,11 @@ class ProviderProcess:
             return "its process has closed the connection"
         if time.monotonic() > deadline:
             return f"it did not answer within {limit_s:g} s"
-        if max_bytes:
-            used_bytes = resident_bytes(process.pid) + resident_bytes(os.getpid())
-            if used_bytes > max_bytes:
-                return (
-                    f"it and the worker used {used_bytes // 1_000_000} MB, "
-                    f"and this node's workers may use {max_bytes // 1_000_000} MB (memory_mb)"
-                )
+        if max_bytes and (used_bytes := resident_bytes(process.pid) + resident_bytes(os.getpid())) > max_bytes:
+            return (
+                f"it and the worker used {used_bytes // 1_000_000} MB, "
+                f"and this node's workers may use {max_bytes // 1_000_000} MB (memory_mb)"
+            )
         if self._dropped_graph_ids and self._command_lock.acquire(blocking=False):
             dropped = [self._dropped_graph_ids.pop() for _ in range(len(self._dropped_graph_ids))]
             self._live_graph_ids.difference_update(dropped)

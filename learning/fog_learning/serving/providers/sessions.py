@@ -58,18 +58,16 @@ def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, st
     """Return the providers with their options. An unsupported operator falls to the next one, and last to the CPU."""
     if provider == "openvino":
         devices = onnxruntime.capi._pybind_state.get_available_openvino_device_ids()
-        has_gpu = any(device.startswith("GPU") for device in devices)
+        has_gpu = any(each.startswith("GPU") for each in devices)
         # OpenVINO's defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
         full_precision = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
-        if has_gpu:
-            config = {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}}
-        else:
-            config = {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
+        device = "GPU" if has_gpu else "CPU"
+        threading = {"COMPILATION_NUM_THREADS": str(threads)} if has_gpu else {"ENABLE_CPU_PINNING": "NO"}
         options = {
-            "device_type": "GPU" if has_gpu else "CPU",
+            "device_type": device,
             "precision": "FP32",
             "num_of_threads": str(threads),
-            "load_config": json.dumps(config),
+            "load_config": json.dumps({device: full_precision | threading}),
         }
         return [(RUNTIME_NAMES[provider], options)]
     # cuDNN's default search benchmarks all algorithms again for each batch size.

@@ -57,12 +57,10 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
     with suppress(Exception):
         example = learner.example_input()
         if isinstance(example, Mapping):
-            (only_input,) = example.values()
+            (example,) = example.values()
         elif isinstance(example, tuple | list):
-            (only_input,) = example
-        else:
-            only_input = example
-        tensor = torch.as_tensor(only_input)
+            (example,) = example
+        tensor = torch.as_tensor(example)
         return TensorSpec("input", _DATATYPES.get(tensor.dtype, "FP32"), (-1, *tensor.shape[1:]))
     return TensorSpec("input", "FP32", _DEFAULT_SHAPES[kind])
 

@@ -106,8 +106,6 @@ def open_learner(
     errors.
     """
     data_folder = environ.get("FOGLEARN_DATA", "")
-    if data_folder:
-        data_folder = _absolute_path(data_folder)
     context = _LocalContext(
         slot=0,
         slots=1,
@@ -116,11 +114,11 @@ def open_learner(
         central=False,  # True would make it the evaluator of a whole job
         datasets={name: _absolute_path(location) for name, location in (datasets or {}).items()},
         weight_files={name: _absolute_path(location) for name, location in (weights or {}).items()},
-        data_folder=data_folder,
+        data_folder=data_folder and _absolute_path(data_folder),
     )
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
-        stack.enter_context(_preserve_random_state())
+        _restore_random_state_on_exit(stack)
         if folder is not None:
             stack.enter_context(_project_on_path(folder, section.reference, allow_models))
             stack.callback(chdir, Path.cwd())
@@ -178,12 +176,11 @@ def _check_origin(top_package: str, project: Path) -> None:
         spec = importlib.util.find_spec(top_package)
     except ValueError:  # it is imported, and has no spec
         spec = None
-    if spec is None:
-        locations = []
-    else:
-        locations = list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
-    if not locations or not all(location and Path(location).parent.resolve() == project for location in locations):
-        origin = locations[0] if locations and locations[0] else "built in"
+    locations = (
+        list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""]) if spec else [""]
+    )
+    if not all(location and Path(location).parent.resolve() == project for location in locations):
+        origin = locations[0] or "built in"
         raise ConfigError(
             f"project: this process has another module named {top_package} "
             f"({origin}) than the one in {project}; "
@@ -215,16 +212,10 @@ def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
     )
 
 
-@contextmanager
-def _preserve_random_state() -> Iterator[None]:
-    """Restore the caller's global random generators afterwards, because building a Learner seeds them."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    torch = sys.modules.get("torch")
-    with ExitStack() as stack:
-        stack.callback(random.setstate, python_state)
-        stack.callback(np.random.set_state, numpy_state)
-        if torch is not None:
-            gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
-            stack.enter_context(torch.random.fork_rng(devices=gpus))
-        yield
+def _restore_random_state_on_exit(stack: ExitStack) -> None:
+    """The caller keeps its global random generators, although building a Learner seeds them."""
+    stack.callback(random.setstate, random.getstate())
+    stack.callback(np.random.set_state, np.random.get_state())
+    if torch := sys.modules.get("torch"):
+        gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
+        stack.enter_context(torch.random.fork_rng(devices=gpus))

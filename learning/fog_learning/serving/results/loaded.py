@@ -399,6 +399,7 @@ def load(
             imported here.
         Refused: The module is not allowed.
     """
+    files = files or {}
     file, content, card = read_result(Path(path), node, supplied)
     path, inputs = str(file), card.inputs
     assert inputs is not None
@@ -407,7 +408,7 @@ def load(
     except WireError as error:
         raise ConfigError(f"{path} is not the result of a job: {error}") from None
     if traits_of(card.model.get("name")).learns_machines:
-        return _load_baselines(path, content, card, inputs, node, files or {})
+        return _load_baselines(path, content, card, inputs, node, files)
     dtype = _dtype(weights)
     sources = source_inputs(path, card, inputs, node)
     threshold = None
@@ -416,10 +417,10 @@ def load(
     else:
         # The architecture and inputs of the whole model, including a pretrained base that the job did not train.
         spec, inputs = served_model(card, inputs)
-        spec = with_weight_files(spec, files or {})
+        spec = with_weight_files(spec, files)
         check_no_missing_blocks(path, card, spec, weights)
         threshold = anomaly_threshold(path, card, spec)
-        weights = with_frozen_base(path, card, spec, weights, allow_models, files or {})
+        weights = with_frozen_base(path, card, spec, weights, allow_models, files)
         if shapes := unknown_shapes(card.model, spec):
             check_shapes(path, spec, spec.parameter_shapes() | shapes, weights)
             head = build_module(spec, seed=0, dtype=dtype).get_submodule("head")
@@ -433,10 +434,10 @@ def load(
     if isinstance(module, WithUnknown):
         model.classes = with_unknown(output_names(card, inputs, spec))
     if (frozen_base := frozen_base_of(card.model)) is not None:
-        model.scaling = BaseFeatures(frozen_base, files or {}, dtype)
+        model.scaling = BaseFeatures(frozen_base, files, dtype)
     # A text model takes its tokenizer from the file of the pretrained model on which it is based.
     if model.text and (section := pretrained_of(card.model)) is not None:
-        description = read_description(find_base(section, files or {}), section.source)
+        description = read_description(find_base(section, files), section.source)
         model.tokenizer = TextTokenizer(description.tokenizer, section.max_tokens)
     return model
 
@@ -535,7 +536,7 @@ def build_checked_module(
         check_shapes(path, spec, spec.parameter_shapes(), weights)
     module = _build_if_allowed(path, spec, dtype, allow_models)
     if spec.factory:
-        check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+        check_shapes(path, spec, _state_shapes(module), weights)
     return module
 
 
@@ -557,10 +558,12 @@ def build_joint_module(
     module = build_joint_network(spec, dtype)
     if spec.full_model.factory:
         match_stored_constants(module, weights)
-        check_shapes(
-            path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights
-        )
+        check_shapes(path, spec.full_model, _state_shapes(module), weights)
     return module
+
+
+def _state_shapes(module: nn.Module) -> dict[str, Shape]:
+    return {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
 
 
 def _blocks_at_junction(tensor_names: Collection[str]) -> set[str]:

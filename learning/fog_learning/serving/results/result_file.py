@@ -212,19 +212,14 @@ def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
             return None
         check_json_format(str(sidecar), text)
         result_json = msgspec.json.decode(text, type=_ResultJson)
-        if result_json.model is not None or result_json.spec is None:
+        if result_json.model is not None or (spec := result_json.spec) is None:
             return result_json.model
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
-    check_model(result_json.spec.model)
+    check_model(spec.model)
     inferred_card = model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content))
     outputs = inferred_card.outputs if inferred_card else None
-    return model_card_v1.job_card(
-        result_json.job,
-        result_json.spec.model,
-        outputs,
-        Version1Data(result_json.spec.data.name, result_json.spec.data.local),
-    )
+    return model_card_v1.job_card(result_json.job, spec.model, outputs, Version1Data(spec.data.name, spec.data.local))
 
 
 def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: SuppliedDetails) -> ModelCard:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-import time
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
@@ -12,7 +12,6 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from fog_common.errors import OpError
 from fog_common.files.store import BadFile
 from fog_common.system.heap import copy_mapped_pages
 from fog_common.wire.serving.deployment import StoredFile
@@ -28,7 +27,7 @@ from fog_learning.models.pretrained.graph_parts import (
     without_weights,
 )
 from fog_learning.models.pretrained.graph_screening import screen_graph
-from fog_learning.serving.inference.onnx_sessions import CpuGraph
+from fog_learning.serving.inference.onnx_sessions import CpuGraph, thread_seconds
 from fog_learning.serving.inference.session import BadRun, Feed, Terminable
 
 FEATURE_NAMES: Final = (POOLED_OUTPUT, PATCHES_OUTPUT)
@@ -131,21 +130,15 @@ class HeadGraph:
     def input_shapes(self) -> dict[str, list[int]]:
         return self._base.graph.input_shapes() | self._head.input_shapes()
 
-    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
-        return self._run(outputs, feed, options, reuses=True)
+    def run(
+        self, outputs: list[str], feed: Feed, options: Terminable | None = None, reuses: bool = True
+    ) -> list[NDArray[Any]]:
+        others = {name: array for name, array in feed.items() if name != GRAPH_INPUT}
+        return self._head.run(outputs, others | self._base.features(feed[GRAPH_INPUT], options, reuses), options)
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         """The base counts too, so that a version with another base compares fairly."""
-        started_at = time.thread_time()
-        try:
-            self._run(outputs, feed, None, reuses=False)
-        except Exception as error:
-            raise OpError(f"a timed run failed: {type(error).__name__}") from None
-        return time.thread_time() - started_at
-
-    def _run(self, outputs: list[str], feed: Feed, options: Terminable | None, reuses: bool) -> list[NDArray[Any]]:
-        others = {name: array for name, array in feed.items() if name != GRAPH_INPUT}
-        return self._head.run(outputs, others | self._base.features(feed[GRAPH_INPUT], options, reuses), options)
+        return thread_seconds(partial(self.run, outputs, feed, reuses=False))
 
 
 _bases: Final[WeakValueDictionary[StoredFile, SharedBase]] = WeakValueDictionary()
