@@ -9,7 +9,7 @@ of the first.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.wire.data.conventions import TableConventions
@@ -42,10 +42,6 @@ class LoadOptions:
     """The feature columns, in the model's order. If empty, all other columns are used, in the natural order of their
     names.
     """
-    by_position: bool = field(default=False, kw_only=True)
-    """Whether a trained model without `features` takes a table's columns in file order, as in format version 1."""
-    with_ids: bool = field(default=True, kw_only=True)
-    """Whether to read the ids of arrays and images. Format version 1 did not."""
     ignore: tuple[str, ...] = ()
     """Names of columns that are left out."""
     regression: bool = False
@@ -56,44 +52,49 @@ class LoadOptions:
     """Whether every column but the label is a feature, in file order. If several columns have a conventional label
     name, the label is the one whose name comes first in the loader's list of such names.
     """
-    labelled: bool = field(default=True, kw_only=True)
+    _: KW_ONLY
+    by_position: bool = False
+    """Whether a trained model without `features` takes a table's columns in file order, as in format version 1."""
+    with_ids: bool = True
+    """Whether to read the ids of arrays and images. Format version 1 did not."""
+    labelled: bool = True
     """Whether the rows need labels. If not, every row gets class 0, and those that are marked as faults are left out."""
-    keeps_test_faults: bool = field(default=False, kw_only=True)
+    keeps_test_faults: bool = False
     """Whether the test part keeps its folders of faults, because the model sets no threshold by it."""
-    boxes: bool = field(default=False, kw_only=True)
+    boxes: bool = False
     """Whether the labels are boxes around the objects in photos."""
-    label_maps: bool = field(default=False, kw_only=True)
+    label_maps: bool = False
     """Whether each token or pixel may have a label."""
-    missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
+    missing: Literal["refuse", "drop", "keep"] = "refuse"
     """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
-    kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)
+    kinds: tuple[tuple[str, ColumnKind], ...] = ()
     """Pairs of name and kind for the feature columns whose kind the job declares. The others are inferred."""
-    format: TableFormat = field(default=TableFormat(), kw_only=True)
+    format: TableFormat = field(default=TableFormat())
     """How the files of a table are written."""
-    windows: Windowing | None = field(default=None, kw_only=True)
+    windows: Windowing | None = None
     """How the rows of a time series are cut into windows. If None, each row is one example."""
-    image: ImageSection = field(default=ImageSection(), kw_only=True)
+    image: ImageSection = field(default=ImageSection())
     """The job's `data.image`, which says how image files are resized, augmented and cached."""
-    caches_images: bool = field(default=True, kw_only=True)
+    caches_images: bool = True
     """Whether decoded images stay in memory, up to `image.cache_mb`."""
-    image_input: ImageInput | None = field(default=None, kw_only=True)
+    image_input: ImageInput | None = None
     """The image format that the model requires. It overrides the size and the fit (crop, pad or stretch) in `image`."""
-    input_shape: tuple[int, ...] = field(default=(), kw_only=True)
+    input_shape: tuple[int, ...] = ()
     """The job's `model.input_shape`, to which images are resized and recordings are cut."""
-    read_mode: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
+    read_mode: Literal["whole", "lazy", "headers"] = "whole"
     """How much is read at once. `whole` loads everything into memory. With `lazy`, images and large arrays may come as
     `LazyRows`, which are read on demand. With `headers` their content is not even checked, and only their shape is
     usable.
     """
-    hold_out_test: bool = field(default=True, kw_only=True)
+    hold_out_test: bool = True
     """Whether to hold out test rows if the files have no test part. If not, the test part is empty."""
-    private: bool = field(default=False, kw_only=True)
+    private: bool = False
     """Whether the rows must stay on the node. Column names do leave it, so a table whose header may really be a data
     row is refused unless `features` names the columns.
     """
-    splits_by_id: bool = field(default=False, kw_only=True)
+    splits_by_id: bool = False
     """Whether only a row's id may decide if it is held out, as with views, whose nodes must all choose the same."""
-    conventions: TableConventions | None = field(default=None, kw_only=True)
+    conventions: TableConventions | None = None
     """What a trained model remembers of its training tables, or None when reading for training."""
 
 
@@ -145,8 +146,6 @@ class Dataset:
     """
     windows: Windowing | None = None
     """How the rows of a time series were cut into windows. If None, each row is one example."""
-    group_machines: tuple[int, ...] = field(default=(), kw_only=True)
-    """The number of the machine to which each group in `train_spans` belongs."""
     train_spans: Array | None = None
     """The table rows that each training window covers, as int64 (training examples, 3).
 
@@ -167,9 +166,12 @@ class Dataset:
     """
     sound: SoundInput | None = None
     """How the WAV files became clips, or None for other data."""
-    files: tuple[tuple[str, ...], tuple[str, ...]] = field(default=((), ()), kw_only=True)
+    _: KW_ONLY
+    group_machines: tuple[int, ...] = ()
+    """The number of the machine to which each group in `train_spans` belongs."""
+    files: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
     """For photos without labels, the paths within the training and the test part, in the order in which they were read."""
-    counters: tuple[str, ...] = field(default=(), kw_only=True)
+    counters: tuple[str, ...] = ()
     """The features that only count rows, time or a total."""
     input_shape: tuple[int, ...] = field(init=False)
 
@@ -232,9 +234,7 @@ class Dataset:
 
     def select_training_rows(self, rows: Array) -> Dataset:
         """Return a copy with only these training rows. Raise `DataError` if there are none."""
-        ids = None if self.ids is None else self.ids[rows]
-        spans = None if self.train_spans is None else self.train_spans[rows]
-        groups = None if self.groups is None else self.groups[rows]
+        ids, spans, groups = (rows_of(each, rows) for each in (self.ids, self.train_spans, self.groups))
         return replace(
             self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans, groups=groups
         )
@@ -251,9 +251,14 @@ class Dataset:
             dataset = self.select_training_rows(rows)
         if test_limit is not None and test_limit < len(self.test_y):
             rows = stream("test_limit", seed).permutation(len(self.test_y))[:test_limit]
-            ids = None if self.test_ids is None else self.test_ids[rows]
-            dataset = replace(dataset, test_x=self.test_x[rows], test_y=self.test_y[rows], test_ids=ids)
+            dataset = replace(
+                dataset, test_x=self.test_x[rows], test_y=self.test_y[rows], test_ids=rows_of(self.test_ids, rows)
+            )
         return dataset
+
+
+def rows_of(array: Array | None, rows: Array) -> Array | None:
+    return None if array is None else array[rows]
 
 
 def stratified_split(

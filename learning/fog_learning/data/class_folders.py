@@ -16,13 +16,14 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from fog_common.grouping import grouped
 from fog_common.wire.data.name_words import faulty_values
 from fog_common.wire.text import format_list
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.copies import equal_files
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.labels import Labels, normalise_label
-from fog_learning.data.train_test import VALIDATION_NAMES, list_visible
+from fog_learning.data.train_test import VALIDATION_NAMES, list_visible, unused_validation_note
 from fog_learning.job.sums import MIN_EXAMPLES
 
 TRAIN_FOLDERS: Final = ("train", "training")
@@ -74,8 +75,7 @@ def find_part_roots(path: Path, kind: FileKind, flat_parts: bool = False) -> tup
     say `cat`, holds files directly. That one is a class, so `seg_train` is then taken for a class too. With
     `flat_parts`, a part may hold its files directly, unless there is such a class beside it.
     """
-    subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
-    subfolders.sort(key=lambda entry: len(entry.name))
+    subfolders = sorted(filter(Path.is_dir, list_visible(path)), key=lambda entry: len(entry.name))
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in subfolders]
     has_class_folder = any(
         kind.files_in(entry)
@@ -111,9 +111,8 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
 
     Raise `DataError` if the classes could equally be the folders one level down.
     """
-    folders = [folder for folder in list_visible(root) if folder.is_dir()]
     classes = {}
-    for folder in folders:
+    for folder in filter(Path.is_dir, list_visible(root)):
         files = kind.files_below(folder)
         if files or not list_visible(folder):
             classes[folder.name] = files
@@ -134,6 +133,11 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
             f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
         )
     return classes
+
+
+def files_of(*parts: Mapping[str, list[Path]]) -> list[Path]:
+    """Return the files of all classes of these parts, in order."""
+    return [file for classes in parts for files in classes.values() for file in files]
 
 
 def usable_files(roots: list[Path], parts: Parts, options: LoadOptions) -> tuple[Parts, list[Path], list[str]]:
@@ -168,8 +172,7 @@ def _without_faults(roots: list[Path], parts: Parts, options: LoadOptions) -> tu
     folders = {
         file: file.relative_to(root).parent.parts
         for root, classes in zip(roots, parts, strict=True)
-        for files in classes.values()
-        for file in files
+        for file in files_of(classes)
     }
     faults: dict[Path, str] = {}
     for depth in (0, -1):  # as in defect/night/1.jpg and pump-1/abnormal/1.wav
@@ -191,6 +194,13 @@ def _without_faults(roots: list[Path], parts: Parts, options: LoadOptions) -> tu
 def no_class_folders_error(root: Path, kind: FileKind) -> NoClassFolders:
     advice = f"put the {kind.plural} into a folder for each class, or find anomalies in them with the model kmeans"
     return NoClassFolders(f"{root} has no classes; {advice}", f"it has no classes; {advice}")
+
+
+def unused_file_notes(path: Path, kind: FileKind, known_files: list[Path], validation_folders: list[Path]) -> list[str]:
+    """Return notes about the unused validation folders, and about any other files that are not among the known ones."""
+    notes = [unused_validation_note(path, folder.name) for folder in validation_folders]
+    validation_files = [file for folder in validation_folders for file in walk_files(folder)]
+    return notes + skipped_file_notes(path, kind, known_files + validation_files)
 
 
 def skipped_file_notes(
@@ -226,10 +236,8 @@ def folder_labels(root: Path, classes: dict[str, list[Path]], readable: Containe
 
 def broken_file_notes(folder: Path, reasons: Mapping[Path, str]) -> list[str]:
     """Return a note for each kind of broken file. `reasons` says what is wrong with each file below `folder`."""
-    files_by_problem: dict[str, list[Path]] = {}
-    for file, reason in reasons.items():
-        # Reasons that differ only in their numbers count as one kind.
-        files_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(file)
+    # Reasons that differ only in their numbers count as one kind.
+    files_by_problem = grouped(("".join(filter(str.isalpha, reason)), file) for file, reason in reasons.items())
     return [
         f"{folder}: left out {format_file_count([file.relative_to(folder) for file in files])}, "
         f"{'which' if len(files) == 1 else 'of which the first'} {reasons[files[0]]}"

@@ -142,8 +142,7 @@ def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadO
         return options
     if dataset is None or prod(dataset.input_shape[1:]) <= LARGE_IMAGE_PIXELS:
         return options
-    channels = dataset.input_shape[0]
-    return replace(options, input_shape=(channels, *DEFAULT_SIZE))
+    return replace(options, input_shape=(dataset.input_shape[0], *DEFAULT_SIZE))
 
 
 def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 from msgspec import UNSET
 
 from fog_learning.data.base import LoadOptions
@@ -14,13 +12,6 @@ from fog_learning.job.table_format import TableFormat
 
 def load_options(job: JobFile, data: Data) -> LoadOptions:
     """Return the options for the job's section `data`, or for the one that a view has in its place."""
-    missing: Literal["refuse", "drop", "keep"]
-    if data.missing in (UNSET, "refuse"):
-        missing = "refuse"
-    elif data.missing == "drop":
-        missing = "drop"
-    else:
-        missing = "keep"
     # With `rate: live`, rows are added to the files while the job runs, so the files cannot be read lazily.
     is_live = data.arrive is not None and data.arrive.rate == "live"
     return LoadOptions(
@@ -36,7 +27,7 @@ def load_options(job: JobFile, data: Data) -> LoadOptions:
         boxes=job.finds_objects,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,
-        missing=missing,
+        missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
         kinds=tuple((data.kinds or {}).items()),
         # The job's image settings apply only to its main data set, not to another one that a view names.
         image=(data.name == job.data.name and data.image) or ImageSection(),

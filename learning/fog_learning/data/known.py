@@ -95,10 +95,7 @@ def known_shape(name: str, regression: bool = False, view: View = FULL_VIEW) -> 
         view: The selection of channels and the image transform that are applied before the model sees an example.
     """
     entry = find_known_dataset(name)
-    if entry is None:
-        return None
-    outputs = 1 if regression else entry.classes
-    return view.shape(entry.input_shape), outputs
+    return None if entry is None else (view.shape(entry.input_shape), 1 if regression else entry.classes)
 
 
 def known_test_examples(name: str) -> int:

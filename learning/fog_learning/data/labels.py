@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from fog_common.grouping import grouped
 from fog_learning.data.arrays import check_fits_float32, float32_problem
 from fog_learning.data.base import AmbiguousDataError, DataError
 
@@ -61,9 +62,7 @@ def label_for_model(label: str, model_classes: Collection[str]) -> str:
 
 def merged_labels_note(location: object, written_labels: Iterable[str]) -> list[str]:
     """Return a note about the labels that are written differently but are one class, or no note if there are none."""
-    spellings: dict[str, list[str]] = {}
-    for text in sorted({text.strip() for text in written_labels}):
-        spellings.setdefault(normalise_label(text), []).append(text)
+    spellings = grouped((normalise_label(text), text) for text in sorted({text.strip() for text in written_labels}))
     merges = [" and ".join(repr(text[:20]) for text in texts[:3]) for texts in spellings.values() if len(texts) > 1]
     if not merges:
         return []

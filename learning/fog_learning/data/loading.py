@@ -270,7 +270,6 @@ def _add_quality_notes(dataset: Dataset) -> Dataset:
     constant_columns = (x.min(0) == x.max(0)).nonzero()[0].tolist()
     if not constant_columns:
         return dataset
-    names = ", ".join(dataset.features[index] if dataset.features else str(index) for index in constant_columns[:5])
-    more = f" and {len(constant_columns) - 5} more" if len(constant_columns) > 5 else ""
-    note = f"{dataset.origin}: the same value in all {len(x)} training rows of column {names}{more}"
+    names = format_list([dataset.features[index] if dataset.features else str(index) for index in constant_columns])
+    note = f"{dataset.origin}: the same value in all {len(x)} training rows of column {names}"
     return replace(dataset, notes=(*dataset.notes, note))

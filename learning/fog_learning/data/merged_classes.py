@@ -6,6 +6,7 @@ import re
 import unicodedata
 from collections.abc import Collection, Mapping, Sequence
 
+from fog_common.grouping import grouped
 from fog_common.wire.text import format_list
 
 
@@ -41,10 +42,7 @@ def box_classes_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | N
 
 def spelling_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | None:
     """Return a problem if two nodes spell one class differently, which would make it two."""
-    nodes_by_name: dict[str, list[str]] = {}
-    for node, names in names_by_node.items():
-        for name in names:
-            nodes_by_name.setdefault(name, []).append(node)
+    nodes_by_name = grouped((name, node) for node, names in names_by_node.items() for name in names)
     first_spellings: dict[str, str] = {}
     for name, nodes in nodes_by_name.items():
         first = first_spellings.setdefault(spelling_key(name).casefold().replace(" ", ""), name)

@@ -43,7 +43,7 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
     duplicate_counts: Counter[bytes] = Counter()
     hashes = []
     for row, label in zip(rows, dataset.train_y.tolist(), strict=True):
-        name = dataset.class_names[label] if dataset.has_class_names else label
+        name = dataset.class_names[label] if dataset.class_names else label
         row_digest = blake3(f"{seed}/{name}/".encode() + row.tobytes()).digest()
         duplicate_counts[row_digest] += 1
         hashes.append(blake3(row_digest + duplicate_counts[row_digest].to_bytes(8, "big")).digest())
@@ -53,7 +53,7 @@ def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any)
 def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
     """Number the labels by the job's list `privacy.dp.classes`, so as not to reveal which classes this node has."""
     if not classes:
-        if dataset.has_class_names:
+        if dataset.class_names:
             raise DataError(
                 public(
                     f"data set {dataset.name} names its classes, and may not tell which ones occur; "
@@ -69,7 +69,7 @@ def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dat
     train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
     unlisted = np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])
     if len(unlisted):
-        name = dataset.class_names[unlisted[0]] if dataset.has_class_names else str(unlisted[0])
+        name = dataset.class_names[unlisted[0]] if dataset.class_names else str(unlisted[0])
         raise DataError(
             f"data set {dataset.name} has the class {name[:40]!r}, which privacy.dp.classes does not list",
             f"data set {dataset.name} has a class that privacy.dp.classes does not list",

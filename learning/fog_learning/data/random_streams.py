@@ -28,7 +28,8 @@ def stream(*key: int | str, reuse: np.random.RandomState | None = None) -> np.ra
             seed_words.append(crc32(part.encode()))
         else:
             seed_words += [part & 0xFFFFFFFF, (part >> 32) & 0xFFFFFFFF]
+    seed = np.array(seed_words, dtype=np.uint32)
     if reuse is None:
-        return np.random.RandomState(np.array(seed_words, dtype=np.uint32))
-    reuse.seed(np.array(seed_words, dtype=np.uint32))
+        return np.random.RandomState(seed)
+    reuse.seed(seed)
     return reuse

@@ -65,8 +65,9 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_sha
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text, sound=sound)
     conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
     needs_names = any(summary.file_order for summary in summaries)
-    inputs = replace(inputs, conventions=conventions or UNSET, needs_names=needs_names or UNSET)
-    inputs = replace(inputs, label_shape=first.label_shape)
+    inputs = replace(
+        inputs, conventions=conventions or UNSET, needs_names=needs_names or UNSET, label_shape=first.label_shape
+    )
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
 
@@ -97,7 +98,7 @@ def _with_columns(inputs: Inputs, data: Data, summaries: list[ExampleSummary]) -
                 f"column {name[:80]} has no mean, because no node has the {data.min_rows if data.local else 1} values "
                 "of it that it needs to share one; lower data.min_rows, or leave the column out with data.ignore"
             )
-        count, mean, m2 = reduce(_merge_with_counts, parts) if parts else (1, (0.0,), (0.0,))
+        count, mean, m2 = reduce(_merge_partial_moments, parts) if parts else (1, (0.0,), (0.0,))
         fill = None
         if data.missing == "mean":
             fill = mean[0]
@@ -154,23 +155,20 @@ def merge_moments(one: Moments, other: Moments) -> Moments:
         raise ConfigError(
             f"the nodes' rows cannot have one scale: some have {counts}; give every node the same columns"
         )
-    mean, m2 = _merge_partial_moments((one.value_count, one.mean, one.m2), (other.value_count, other.mean, other.m2))
-    target_mean, target_m2 = _merge_partial_moments(
+    count, mean, m2 = _merge_partial_moments(
+        (one.value_count, one.mean, one.m2), (other.value_count, other.mean, other.m2)
+    )
+    rows, target_mean, target_m2 = _merge_partial_moments(
         (one.rows, one.target_mean, one.target_m2), (other.rows, other.target_mean, other.target_m2)
     )
-    return Moments(one.rows + other.rows, one.value_count + other.value_count, mean, m2, target_mean, target_m2)
+    return Moments(rows, count, mean, m2, target_mean, target_m2)
 
 
 _PartialMoments = tuple[int, tuple[float, ...], tuple[float, ...]]
 """The number of values behind each mean, the means, and the sums of squared deviations."""
 
 
-def _merge_with_counts(one: _PartialMoments, other: _PartialMoments) -> _PartialMoments:
-    (count, _, _), (other_count, _, _) = one, other
-    return (count + other_count, *_merge_partial_moments(one, other))
-
-
-def _merge_partial_moments(one: _PartialMoments, other: _PartialMoments) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _merge_partial_moments(one: _PartialMoments, other: _PartialMoments) -> _PartialMoments:
     count, means, m2_values = one
     other_count, other_means, other_m2_values = other
     other_weight = other_count / (count + other_count)
@@ -180,4 +178,4 @@ def _merge_partial_moments(one: _PartialMoments, other: _PartialMoments) -> tupl
         m2 + other_m2 + delta * delta * count * other_weight
         for m2, other_m2, delta in zip(m2_values, other_m2_values, deltas, strict=True)
     )
-    return merged_means, merged_m2
+    return count + other_count, merged_means, merged_m2

@@ -21,7 +21,7 @@ import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
-from fog_learning.data.base import DataError, Dataset, LoadOptions, shuffled_rows_by_class, stratified_split
+from fog_learning.data.base import DataError, Dataset, LoadOptions, rows_of, shuffled_rows_by_class, stratified_split
 from fog_learning.data.box_targets import are_boxes, rarest_classes
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
@@ -162,10 +162,9 @@ class LabelledRows:
             )
         # `Labels.index` has each row's class number.
         labels = self.y.index if isinstance(self.y, Labels) else self.y
-        label_count = len(self.x) if labels is None else len(labels)
-        if len(self.x) != label_count:
+        if labels is not None and len(self.x) != len(labels):
             raise DataError(
-                f"{self.location} has {len(self.x)} rows, but {label_count} labels",
+                f"{self.location} has {len(self.x)} rows, but {len(labels)} labels",
                 "the numbers of rows and of labels differ",
             )
         if not self.columns and not isinstance(self.x, LazyRows):  # lazy rows have not been read yet
@@ -191,20 +190,18 @@ def assemble_dataset(
     in stretches, unless it has ids and `splits_by_id` is set.
     """
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
+    names: tuple[str, ...] = ()
     if not part_labels:
         labels = [placeholder_labels(len(part.x)) for part in (train, test) if part is not None]
         outputs = 1
-        names: tuple[str, ...] = ()
     elif len(classes := [y for y in part_labels if isinstance(y, Labels)]) == len(part_labels):
         labels, outputs, names = encode_labels(train.location, classes)
     else:
         labels = [y.index if isinstance(y, Labels) else y for y in part_labels]
-        names = ()
         is_regression = labels[0].dtype.kind == "f"
         outputs = prod(labels[0].shape[1:]) if is_regression else 1 + max(int(y.max(initial=0)) for y in labels)
     train_x, train_y = train.x, labels[0]
     ids, groups = train.ids, train.groups
-    test_ids = None if test is None else test.ids
     if test is None:
         if features and (ids is None or not splits_by_id) and train_y.dtype.kind == "f":
             groups = _stretches(train, train_y)
@@ -214,10 +211,10 @@ def assemble_dataset(
             rows, held_out = stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
         train_y, test_y = train_y[rows], train_y[held_out]
-        ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held_out])
-        groups = None if groups is None else groups[rows]
+        ids, test_ids = rows_of(ids, rows), rows_of(ids, held_out)
+        groups = rows_of(groups, rows)
     else:
-        test_x, test_y = test.x, labels[1]
+        test_x, test_y, test_ids = test.x, labels[1], test.ids
     return Dataset(
         name,
         train_x,

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import sys
 import zipfile
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -24,7 +25,7 @@ from fog_learning.data.arrays import (
     to_torch_compatible,
     transpose_in_place,
 )
-from fog_learning.data.base import DataError, Dataset, LoadOptions
+from fog_learning.data.base import DataError, Dataset, LoadOptions, rows_of
 from fog_learning.data.ids import DEFAULT_ID_COLUMN, id_texts, parse_ids
 from fog_learning.data.labels import Labels, labels_from_array
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
@@ -108,10 +109,9 @@ def _without_error_codes(part: LabelledRows, notes: tuple[str, ...]) -> tuple[La
     masks = find_error_codes(columns, "y")
     if not masks or not (kept := ~np.logical_or.reduce([*masks.values()])).any():
         return part, notes
-    y = replace(y, index=y.index[kept]) if isinstance(y, Labels) else None if y is None else y[kept]
-    groups, ids = (None if each is None else each[kept] for each in (part.groups, part.ids))
+    y = replace(y, index=y.index[kept]) if isinstance(y, Labels) else rows_of(y, kept)
     notes += tuple(error_code_notes(part.location, columns, masks))
-    return replace(part, x=x[kept], y=y, groups=groups, ids=ids), notes
+    return replace(part, x=x[kept], y=y, groups=rows_of(part.groups, kept), ids=rows_of(part.ids, kept)), notes
 
 
 def _read_first_part(file: Path, part_names: Sequence[str], options: LoadOptions) -> tuple[str, LabelledRows | None]:
@@ -131,9 +131,9 @@ def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRo
         The rows, with their labels if the file has any, and their ids as strings (empty without ids).
     """
     names = _array_names(file)
-    for part_name in ("", "test", "train"):
-        if (part := _read_part(file, part_name, options)) is not None:
-            return part, _read_id_texts(file, names, f"id_{part_name}" if part_name else DEFAULT_ID_COLUMN, len(part.x))
+    part_name, part = _read_first_part(file, ("", "test", "train"), options)
+    if part is not None:
+        return part, _read_id_texts(file, names, f"id_{part_name}" if part_name else DEFAULT_ID_COLUMN, len(part.x))
     only_name = names[0] if len(names) == 1 else None
     x_name = next((name for name in names if name.lower() in ("x", "x_test")), only_name)
     if x_name is None:
@@ -185,9 +185,7 @@ def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows
                 "they need the same number of rows",
                 "the inputs and the labels need the same number of rows",
             )
-        groups = None
-        if part_name == "train":
-            groups = next((_read_array(file, key) for key in GROUP_KEYS if key in names), None)
+        groups = next((_read_array(file, key) for key in GROUP_KEYS if key in names and part_name == "train"), None)
         if groups is not None and groups.shape != inputs.shape[:1]:
             groups = None
         if not isinstance(inputs, LazyRows):
@@ -229,13 +227,15 @@ def _read_ids(file: Path, name: str | None, rows: int, options: LoadOptions) -> 
 
 
 def _array_names(file: Path) -> list[str]:
-    return _with_archive(file, lambda archive: [name.removesuffix(".npy") for name in archive.namelist()])
+    with _open_archive(file) as archive:
+        return [name.removesuffix(".npy") for name in archive.namelist()]
 
 
-def _with_archive(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
+@contextmanager
+def _open_archive(file: Path) -> Iterator[zipfile.ZipFile]:
     try:
         with zipfile.ZipFile(file) as archive:
-            return read(archive)
+            yield archive
     except DataError:
         raise
     except Exception as error:  # zipfile, lzma, zlib and numpy each raise their own
@@ -251,8 +251,7 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
     disk until they are needed. "headers" is like "lazy", but only the shape of those rows is usable.
     """
     location = f"{file}, array {name}"
-
-    def read(archive: zipfile.ZipFile) -> Array:
+    with _open_archive(file) as archive:
         member = archive.getinfo(f"{name}.npy")
         with archive.open(member) as content:
             version = np.lib.format.read_magic(content)
@@ -285,8 +284,6 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
         if dtype.kind == "U" and size:
             _check_code_points(location, array)
         return array
-
-    return _with_archive(file, read)
 
 
 def _check_code_points(location: str, texts: Array) -> None:

@@ -16,7 +16,7 @@ import numpy as np
 from msgspec.structs import replace as replace_keys
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.base import Dataset, LoadOptions
+from fog_learning.data.base import Dataset, LoadOptions, rows_of
 from fog_learning.data.box_targets import box_targets
 from fog_learning.data.boxes.folder import BoxFolder
 from fog_learning.data.boxes.formats import open_folder, read_labels
@@ -69,8 +69,8 @@ def load_box_photos(name: str, path: Path, options: LoadOptions) -> Dataset:
         y[test],
         max(1, len(class_names)),
         class_names=class_names,
-        ids=None if ids is None else ids[train],
-        test_ids=None if ids is None else ids[test],
+        ids=rows_of(ids, train),
+        test_ids=rows_of(ids, test),
         no_ids_reason=no_ids_reason,
         origin=str(path),
         notes=(*merged_labels_note(path, written_names), *folder.notes(), *reader.notes),

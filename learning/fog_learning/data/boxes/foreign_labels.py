@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from fog_common.grouping import grouped
 from fog_learning.data.base import DataError
 from fog_learning.data.boxes.coco import find_coco_files
 from fog_learning.data.boxes.folder import MAX_LABEL_BYTES, PHOTO_FOLDERS, BoxFolder, part_named, path_names, read_start
@@ -130,11 +131,8 @@ def _files_around(root: Path) -> Iterator[Path]:
 
 
 def _find_labels(folder: BoxFolder, examples: Sequence[Path], files: Iterable[Path]) -> ForeignLabels | None:
-    by_name, by_stem = defaultdict[str, list[Path]](list), defaultdict[str, list[Path]](list)
-    for example in examples:
-        by_name[example.name].append(example)
-        by_stem[example.stem].append(example)
-    by_either = by_stem | by_name
+    by_name = grouped((example.name, example) for example in examples)
+    by_either = grouped((example.stem, example) for example in examples) | by_name
     other_stems = {example.stem for example in _examples(folder)} - by_either.keys()
     files = (file for file in files if file.stem not in other_stems and os.access(file, os.R_OK))
     for file in islice(files, _FILES_TRIED) if examples else ():

@@ -9,6 +9,7 @@ from collections.abc import Collection, Container
 from pathlib import Path
 from typing import Final
 
+from fog_common.grouping import grouped
 from fog_common.system.text_encoding import decode_text
 from fog_learning.data.boxes.folder import PART_BY_WORD, BoxFolder, Part, part_named, read_bytes, shared_depth
 from fog_learning.data.boxes.photo_labels import PartList
@@ -77,14 +78,15 @@ def read_part_lists(folder: BoxFolder) -> list[PartList]:
 
     VOC's lists for each class, such as `cat_train.txt`, count only for a part that has no list of its own.
     """
-    files = [file for file in folder.files(".txt") if file.stem.lower().rpartition("_")[2] in PART_BY_WORD]
+    files = [file for file in folder.files(".txt") if _last_word(file) in PART_BY_WORD]
     files = [file for file in files if file.parent.name == "Main"] or files
     lists = []
     for directory in dict.fromkeys(file.parent for file in files):
-        files_by_word: dict[str, list[Path]] = {}
-        for file in files:
-            if file.parent == directory and (directory.name == "Main" or "_" not in file.stem):
-                files_by_word.setdefault(file.stem.lower().rpartition("_")[2], []).append(file)
+        files_by_word = grouped(
+            (_last_word(file), file)
+            for file in files
+            if file.parent == directory and (directory.name == "Main" or "_" not in file.stem)
+        )
         if "train" in files_by_word:
             files_by_word.pop("trainval", None)
         for word, word_files in files_by_word.items():
@@ -95,7 +97,7 @@ def read_part_lists(folder: BoxFolder) -> list[PartList]:
 
 def read_photo_list(folder: BoxFolder, file: Path) -> list[Path]:
     """Return the photos that a file names, one on each line. VOC's lists for a class add 1, 0 or -1 to a name."""
-    part = PART_BY_WORD.get(file.stem.lower().rpartition("_")[2])
+    part = PART_BY_WORD.get(_last_word(file))
     lines = dict.fromkeys(line.strip() for line in decode_text(read_bytes(file, MAX_LIST_BYTES)).splitlines())
     photos = [
         folder.find_photo(line, file, part) or folder.find_photo(line.rsplit(maxsplit=1)[0], file, part)
@@ -105,3 +107,7 @@ def read_photo_list(folder: BoxFolder, file: Path) -> list[Path]:
     if None in photos and any(photos):
         folder.note_files("lists name photos that are not in the folder", file)
     return [photo for photo in photos if photo is not None]
+
+
+def _last_word(file: Path) -> str:
+    return file.stem.lower().rpartition("_")[2]

@@ -15,16 +15,17 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.class_folders import (
     FileKind,
     files_by_class,
+    files_of,
     find_part_roots,
     folder_labels,
     skipped_file_notes,
+    unused_file_notes,
     usable_files,
-    walk_files,
 )
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.rows import ImageRowReader
 from fog_learning.data.labels import labels_as_targets, merged_labels_note
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_column_options, unused_validation_note
+from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_column_options
 
 IMAGE_SUFFIXES: Final = (
     ".png",
@@ -62,18 +63,15 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
         ]
     classes_by_part, left_out, left_out_notes = usable_files(roots, classes_by_part, options)
     roots = roots[: len(classes_by_part)]
-    files_by_part = [
-        [file for images in images_by_class.values() for file in images] for images_by_class in classes_by_part
-    ]
-    all_files = [file for part in files_by_part for file in part]
+    all_files = files_of(*classes_by_part)
     if not all_files:
         return None
     refuse_column_options(path, options)
     reader = ImageRowReader(path, all_files, options)
     parts = []
     row_by_file = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}
-    for root, images_by_class, part_files in zip(roots, classes_by_part, files_by_part, strict=True):
-        images = [file for file in part_files if file in row_by_file]
+    images_by_part = [[file for file in files_of(classes) if file in row_by_file] for classes in classes_by_part]
+    for root, images_by_class, images in zip(roots, classes_by_part, images_by_part, strict=True):
         labels = folder_labels(root, images_by_class, row_by_file)
         ids, no_ids_reason = None, None
         if options.with_ids:  # the file names may serve as the examples' ids
@@ -82,22 +80,19 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
         pixels = reader.select_rows([row_by_file[file] for file in images])
         y = labels_as_targets(root, labels) if options.regression else labels
         parts.append(LabelledRows(root, pixels, y, ids=ids, no_ids_reason=no_ids_reason))
-    validation_notes = [unused_validation_note(path, folder.name) for folder in unused_folders]
-    validation_files = [file for folder in unused_folders for file in walk_files(folder)]
     label_notes = merged_labels_note(path, (name for classes in classes_by_part for name in classes))
     notes = (
         *left_out_notes,
         *label_notes,
         *reader.notes,
-        *validation_notes,
-        *skipped_file_notes(path, IMAGES, all_files + left_out + validation_files),
+        *unused_file_notes(path, IMAGES, all_files + left_out, unused_folders),
     )
     test = parts[1] if len(parts) > 1 else None
     dataset = assemble_dataset(name, path, parts[0], test, notes=notes, hold_out_test=options.hold_out_test)
     if not (options.labelled or options.hold_out_test):
         names = [
-            tuple(file.relative_to(root).as_posix() for file in files if file in row_by_file)
-            for root, files in zip(roots, files_by_part, strict=True)
+            tuple(file.relative_to(root).as_posix() for file in images)
+            for root, images in zip(roots, images_by_part, strict=True)
         ]
         dataset = replace(dataset, files=(names[0], () if test is None else names[1]))
     return replace(dataset, image=reader.image)  # records how the images were resized and cropped
@@ -113,10 +108,10 @@ def read_prediction_images(
     Returns:
         The images, their file names, and notes for the user.
     """
-    classes = files_by_class(path, IMAGES) if path.is_dir() and not images_in(path) else {}
-    files = [file for images in classes.values() for file in images]
+    classes = files_by_class(path, IMAGES) if path.is_dir() and not IMAGES.files_in(path) else {}
+    files = files_of(classes)
     if not files:
-        files = images_in(path) if path.is_dir() else [path]
+        files = IMAGES.files_in(path) if path.is_dir() else [path]
     if not files:
         raise DataError(
             f"{path} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file",
@@ -135,8 +130,3 @@ def read_prediction_images(
     )
     names = tuple(str(file.relative_to(path)) if path.is_dir() else file.name for file in row_by_file)
     return part, names, notes
-
-
-def images_in(folder: Path) -> list[Path]:
-    """Return the image files directly in a folder, sorted by name."""
-    return IMAGES.files_in(folder)

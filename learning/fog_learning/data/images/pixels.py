@@ -38,9 +38,6 @@ MAX_TEXT_CHUNKS: Final = 64
 _START_OF_SCAN: Final = 0xDA
 
 
-if TYPE_CHECKING:
-    from PIL.Image import Image
-
 Array = np.ndarray[Any, Any]
 Region = tuple[float, float, float, float]
 """The left, top, right and bottom edge, in fractions of the upright image."""
@@ -85,16 +82,7 @@ def decode_image(
 
     `formats` lists Pillow's names of the accepted formats. Raise `BadImage` if the image cannot be used.
     """
-    pixels, _ = decode_image_and_region(source, image_input, formats, max_pixels)
-    return pixels
-
-
-def decode_image_and_region(
-    source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
-) -> tuple[Array, Region]:
-    """Do the same as `decode_image`, and also return the `fitted_region`."""
-    pixels, framing = decode_photo(source, image_input, formats, max_pixels)
-    return pixels, framing.seen
+    return decode_photo(source, image_input, formats, max_pixels)[0]
 
 
 def decode_photo(
@@ -302,10 +290,8 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
     elif image.mode == "F":
         raise BadImage("holds floats, whose range is unknown; save it with 8 or 16 bits")
     mode = "RGB" if image_input.channels == 3 else "L"
-    if high_bit_depth:
-        mode = "F"
-    if image.mode == "L":  # it gets its three channels once it is small
-        mode = "L"
+    if high_bit_depth or image.mode == "L":  # a grey image gets its three channels once it is small
+        mode = image.mode
     if image.mode != mode:
         image = image.convert(mode)
     height, width = image_input.size
@@ -344,8 +330,7 @@ def _placement(size: tuple[int, int], image_input: ImageInput) -> tuple[int, int
     if image_input.fit != "stretch":
         # Keep the aspect ratio. To crop, the image must cover the target, and to pad, it must fit inside.
         is_wider_than_target = image_width * resized_height > image_height * resized_width
-        keeps_height = is_wider_than_target if image_input.fit == "crop" else not is_wider_than_target
-        if keeps_height:
+        if is_wider_than_target == (image_input.fit == "crop"):
             resized_width = max(1, resized_height * image_width // image_height)
         else:
             resized_height = max(1, resized_width * image_height // image_width)

@@ -28,6 +28,7 @@ from fog_learning.data.images.bit_depth import MEASURE_BITS, is_deep, used_bits
 from fog_learning.data.images.pixels import (
     GREY_MODES,
     MAX_PIXELS,
+    TURNED_ORIENTATIONS,
     BadImage,
     exif_orientation,
     fit_image,
@@ -80,9 +81,8 @@ class ImageRowReader:
         self.image = None if high_bit_depth else self._image_input
         """The size, channels and cropping with which files become rows, or None for rows of more than 8 bits."""
         self.row_shape: tuple[int, ...] = self._image_input.shape
-        self.dtype: np.dtype[Any] = np.dtype(np.uint8)
-        if high_bit_depth:
-            self.dtype = np.dtype(np.float32 if "F" in modes else np.int32)
+        deep_dtype = "float32" if "F" in modes else "int32"
+        self.dtype: np.dtype[Any] = np.dtype(deep_dtype if high_bit_depth else "uint8")
         if options.read_mode != "headers":
             self._decode_all()
 
@@ -127,7 +127,7 @@ class ImageRowReader:
                 if is_deep(image):
                     self._deep_rows.append(row)
                 orientation = exif_orientation(image)
-                if orientation in (5, 6, 7, 8):
+                if orientation in TURNED_ORIENTATIONS:
                     width, height = height, width
                     if image.format == "TIFF":  # some releases of Pillow turn it themselves, which only decoding shows
                         width, height = load_upright(image, ImageInput(DEFAULT_SIZE), high_bit_depth=True)[0].size
@@ -231,11 +231,10 @@ class ImageRowReader:
             self._record_broken(row, error)
             return None
         if capacity := len(self._cache):
-            if len(self._cache_slot_by_row) < capacity:
-                slot = len(self._cache_slot_by_row)
-            else:
-                evicted_row = self._row_by_cache_slot[self._rng.randrange(capacity)]
-                slot = self._cache_slot_by_row.pop(evicted_row)
+            slot = len(self._cache_slot_by_row)
+            if slot == capacity:
+                slot = self._rng.randrange(capacity)
+                del self._cache_slot_by_row[self._row_by_cache_slot[slot]]
             self._cache[slot] = pixels
             self._cache_slot_by_row[row] = slot
             self._row_by_cache_slot[slot] = row

@@ -17,6 +17,7 @@ import numpy as np
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
+from fog_common.wire.text import format_list
 from fog_learning.data.requests.served_columns import convert_cells, format_names
 from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.known_words import KnownWords
@@ -111,8 +112,7 @@ def _convert_words(input_column: InputColumn, values: list[Any], conventions: Ta
 
 
 def _quote(words: list[str]) -> str:
-    more = f" and {len(words) - MAX_QUOTED_WORDS} more" if len(words) > MAX_QUOTED_WORDS else ""
-    return ", ".join(repr(word[:40]) for word in words[:MAX_QUOTED_WORDS]) + more
+    return format_list([repr(word[:40]) for word in words], MAX_QUOTED_WORDS)
 
 
 def _is_missing(value: Any) -> bool:

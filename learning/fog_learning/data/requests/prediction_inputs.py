@@ -75,17 +75,14 @@ def _to_records(file: Path, value: dict[str, Any], features: tuple[str, ...]) ->
     """Convert a JSON object in one of pandas' layouts to a list with one entry per row."""
     feature_columns = {name: value[name] for name in features if name in value}
     try:
-        if not feature_columns and isinstance(value.get("data"), list):
-            return (
-                [dict(zip(value["columns"], row, strict=True)) for row in value["data"]]
-                if "columns" in value
-                else value["data"]
-            )
-        if not feature_columns and value and all(isinstance(row, dict) for row in value.values()):
-            return list(value.values())
-        if feature_columns and all(isinstance(column, list) for column in feature_columns.values()):
+        if not feature_columns:
+            if isinstance(rows := value.get("data"), list):
+                return [dict(zip(value["columns"], row, strict=True)) for row in rows] if "columns" in value else rows
+            if value and all(isinstance(row, dict) for row in value.values()):
+                return list(value.values())
+        elif all(isinstance(column, list) for column in feature_columns.values()):
             return [dict(zip(feature_columns, row, strict=True)) for row in zip(*feature_columns.values(), strict=True)]
-        if feature_columns and all(isinstance(column, dict) for column in feature_columns.values()):
+        elif all(isinstance(column, dict) for column in feature_columns.values()):
             return [
                 {name: column[key] for name, column in feature_columns.items()}
                 for key in dict.fromkeys(chain.from_iterable(feature_columns.values()))
@@ -198,8 +195,7 @@ def _inputs_from_values(
         return PredictionInputs(
             to_torch_compatible(path, reshape_to_rows(path, rows, shape)), (), assumed_column_order=order
         )
-    is_list_of_rows = isinstance(rows, list) and rows and isinstance(rows[0], list)
-    if not is_list_of_rows:
+    if not (isinstance(rows, list) and rows and isinstance(rows[0], list)):  # it is a single row
         rows = [rows]
     if not all(isinstance(row, list) and len(row) == len(inputs) for row in rows):
         raise DataError(f"{path}: each row needs {len(inputs)} values ({format_column_names(options.features)})")
@@ -230,28 +226,17 @@ def _read_array_inputs(
     elif path.suffix.lower() == ".npz":
         examples, row_names = read_prediction_arrays(path, options)
     elif path.suffix.lower() == ".npy":
-        return PredictionInputs(
-            to_torch_compatible(path, reshape_to_rows(path, read_npy_rows(path), shape)),
-            (),
-            assumed_column_order=options.features,
-        )
+        return _inputs_from_values(path, read_npy_rows(path), False, options, shape)
     else:
         raise DataError(
             f"{path} is neither a table, a JSON, npy or npz file nor an image or a folder of images; "
             f"{TABLE_SUFFIXES_HINT}"
         )
     # `y` holds either classes, as each row's `index` into their `names`, or the targets of a regression.
-    labels = (
-        tuple(examples.y.names[index] for index in examples.y.index.tolist()) if isinstance(examples.y, Labels) else ()
-    )
-    return PredictionInputs(
-        examples.x,
-        row_names,
-        labels,
-        None if isinstance(examples.y, Labels) else examples.y,
-        notes=notes,
-        assumed_column_order=options.features,
-    )
+    inputs = PredictionInputs(examples.x, row_names, notes=notes, assumed_column_order=options.features)
+    if isinstance(y := examples.y, Labels):
+        return replace(inputs, labels=tuple(y.names[index] for index in y.index.tolist()))
+    return replace(inputs, targets=y)
 
 
 def align_sources(files: Mapping[str, PredictionInputs]) -> tuple[PredictionInputs, list[Array]]:

@@ -50,9 +50,8 @@ def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedCo
     inputs = signature.request_inputs
     if not signature.columns:
         kind: ColumnKind = "word" if inputs[0].datatype == "BYTES" else "number"
-        if not signature.features:
-            return []
-        return [(inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
+        columns = tuple(ServedColumn(name, kind) for name in signature.features)
+        return [(inputs[0], columns)] if columns else []
     return [
         (spec, tuple(column for column in signature.columns if (column.kind == "word") == (spec.datatype == "BYTES")))
         for spec in inputs
@@ -112,12 +111,10 @@ def unnamed_values_problem(features: Sequence[str]) -> str:
 
 def format_names(names: Sequence[str]) -> str:
     """Format names as 'a, b, c', or as 'a, b and 559 more' if there are too many."""
-    listed_names = list(names[:MAX_LISTED_NAMES])
-    text = ", ".join(listed_names)
-    while len(text) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
-        del listed_names[len(listed_names) * 3 // 4 :]
-        text = ", ".join(listed_names)
-    more = f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else ""
+    count = min(len(names), MAX_LISTED_NAMES)
+    while len(text := ", ".join(names[:count])) > MAX_NAME_LIST_CHARS and count > 1:
+        count = count * 3 // 4
+    more = f" and {len(names) - count} more" if count < len(names) else ""
     return printable(text, MAX_NAME_LIST_CHARS) + more
 
 

@@ -18,10 +18,11 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.class_folders import (
     FileKind,
     files_by_class,
+    files_of,
     find_part_roots,
     folder_labels,
     no_class_folders_error,
-    skipped_file_notes,
+    unused_file_notes,
     usable_files,
     walk_files,
 )
@@ -31,13 +32,7 @@ from fog_learning.data.lazy import lazy_rows
 from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.sound import SOUND_SUFFIXES
 from fog_learning.data.sounds.clips import ClipReader
-from fog_learning.data.train_test import (
-    HOLDOUT_FRACTION,
-    LabelledRows,
-    assemble_dataset,
-    refuse_column_options,
-    unused_validation_note,
-)
+from fog_learning.data.train_test import HOLDOUT_FRACTION, LabelledRows, assemble_dataset, refuse_column_options
 
 Array = np.ndarray[Any, Any]
 
@@ -81,7 +76,7 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
     classes_by_part = [_recordings_by_class(root, options.labelled) for root in roots]
     classes_by_part, left_out, notes = usable_files(roots, classes_by_part, options)
     roots = roots[: len(classes_by_part)]
-    files = [file for classes in classes_by_part for class_files in classes.values() for file in class_files]
+    files = files_of(*classes_by_part)
     reader = ClipReader(path if path.is_dir() else path.parent, files, sound, options)
     if not (options.private and options.labelled):
         sound = SoundInput(sound.rate, sound.length, min_length=reader.min_length)
@@ -91,10 +86,8 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
         parts.append(_build_part(root, classes, reader.clip_counts, remaining_rows, options))
         remaining_rows = remaining_rows[len(parts[-1].x) :]
     notes += [*merged_labels_note(path, (name for classes in classes_by_part for name in classes)), *reader.notes]
-    notes += [unused_validation_note(path, folder.name) for folder in unused_folders]
     if path.is_dir():
-        validation_files = [file for folder in unused_folders for file in walk_files(folder)]
-        notes += skipped_file_notes(path, RECORDINGS, files + left_out + validation_files)
+        notes += unused_file_notes(path, RECORDINGS, files + left_out, unused_folders)
     train, test = parts[0], parts[1] if len(parts) > 1 else None
     holds_out_clips = test is None and options.hold_out_test and train.groups is not None
     hold_out_files = options.hold_out_test and not holds_out_clips
@@ -126,7 +119,7 @@ def _build_part(
     root: Path, classes: dict[str, list[Path]], clip_counts: dict[Path, int], rows: Array, options: LoadOptions
 ) -> LabelledRows:
     """Return a part, whose clips are the first of `rows`."""
-    files = [file for class_files in classes.values() for file in class_files if file in clip_counts]
+    files = [file for file in files_of(classes) if file in clip_counts]
     recordings = np.repeat(np.arange(len(files)), np.array([clip_counts[file] for file in files], np.int64))
     file_labels = folder_labels(root, classes, clip_counts)
     labels = Labels(file_labels.index[recordings], file_labels.names)

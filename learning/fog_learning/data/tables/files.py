@@ -16,7 +16,7 @@ from typing import Final
 from fog_common.system.text_encoding import decode_text
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import MAX_FOLDER_DEPTH
-from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in
+from fog_learning.data.images.folders import IMAGE_SUFFIXES, IMAGES
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.reader import TABLE_SUFFIXES
@@ -150,7 +150,7 @@ def _unread_logger_files_note(path: Path, found: TrainTestFiles, options: LoadOp
 
 def _images_below(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path]:
     """Yield the image files in a folder and its subfolders."""
-    yield from images_in(folder)
+    yield from IMAGES.files_in(folder)
     for entry in _folders_in(folder) if max_depth else ():
         yield from _images_below(entry, max_depth - 1)
 
@@ -200,5 +200,5 @@ def _describes_images(file: Path, options: LoadOptions) -> bool:
 
 def _has_image_classes(folders: list[Path]) -> bool:
     """Whether two or more folders, here or one level down, hold images."""
-    image_folders = (entry for folder in folders for entry in (folder, *_folders_in(folder)) if images_in(entry))
+    image_folders = (entry for folder in folders for entry in (folder, *_folders_in(folder)) if IMAGES.files_in(entry))
     return len(list(islice(image_folders, 2))) == 2

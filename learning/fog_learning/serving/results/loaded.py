@@ -43,7 +43,7 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
-from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_region
+from fog_learning.data.images.pixels import BadImage, Region, decode_photo
 from fog_learning.data.requests.dataframes import encode_dataframe
 from fog_learning.data.requests.served_columns import unnamed_values_problem
 from fog_learning.data.sound import BadSound, decode_sound
@@ -306,11 +306,11 @@ class LoadedModel(nn.Module):
         for index, example in enumerate(examples):
             try:
                 file = example if isinstance(example, bytes) else Path(example)
-                pixels, region = decode_image_and_region(file, self.image)
+                pixels, framing = decode_photo(file, self.image)
             except BadImage as error:
                 raise ValueError(f"image {index + 1 if isinstance(example, bytes) else example} {error}") from None
             rows[index] = torch.tensor(pixels)
-            seen.append(region)
+            seen.append(framing.seen)
         return [*rows.to(device).split(1)], seen
 
     def locate(self, photos: Tensor | list[Any]) -> dict[str, Tensor]:
