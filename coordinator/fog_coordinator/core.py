@@ -173,14 +173,13 @@ class Core:
             nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
         )
         self.operators = fleet_state.operators = Operators(operators, fleet_state.revocations.revoked_operators)
+        effects = self._effects = fleet_state.effects
         self.node_table = fleet_state.node_table
         self.job_table = fleet_state.job_table
         self.ending_jobs = fleet_state.ending_jobs
         """The jobs whose result has arrived, but whose workers have yet to send their final reports."""
-        self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), fleet_state.effects)
-        self.files = StoredFiles(
-            files or MemoryFileStore(), fleet_state.desired_state.files_of, fleet_state.effects, credentials
-        )
+        self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), effects)
+        self.files = StoredFiles(files or MemoryFileStore(), fleet_state.desired_state.files_of, effects, credentials)
         # A claim is a function that lists stored files which must not be deleted.
         # An unreadable row might need any file, so keep them all.
         if self.unreadable_rows:
@@ -204,13 +203,13 @@ class Core:
             self.files,
             self.audit,
             self.operators,
-            fleet_state.effects,
+            effects,
             keep_versions=keep_versions,
             on_export=fleet_state.on_export_changed,
         )
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
-        self.loops = LoopTable(readable_tables, fleet_state.effects)
+        self.loops = LoopTable(readable_tables, effects)
         """The retraining loops, each of which retrains a served model as labels arrive."""
         mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         self.files.claims.append(self.loops.digests)
@@ -225,8 +224,8 @@ class Core:
         self._unknown_nodes = UnknownNodes(rules.resend_s)
         self._announcement_queue = AnnouncementQueue()
         self.adoption = Adoption(fleet_state)
-        self.relay = Relay(nonce, fleet_state.effects, self.audit)
-        self.recording_relay = RecordingRelay(fleet_state.effects, credentials.keys)
+        self.relay = Relay(nonce, effects, self.audit)
+        self.recording_relay = RecordingRelay(effects, credentials.keys)
         self.ingress = InferenceAccess(fleet_state, self.operators)
         """Lets operators send inference requests to serving jobs."""
         self.enrolments = Enrolments(
@@ -278,8 +277,7 @@ class Core:
             if presence.online:
                 self._request_announcement(now, presence.node, presence.site)
             return
-        changed_node = self.node_table.on_presence(now, presence)
-        if changed_node is not None:
+        if changed_node := self.node_table.on_presence(now, presence):
             self._trace.add(now, "presence", presence.node, text="online" if presence.online else "offline")
             self._watchdog.on_node_changed(now, changed_node)
             if presence.online and changed_node.awaits_heartbeat:
@@ -290,9 +288,9 @@ class Core:
         self.ensure_started(now)
         self._trace.add(now, "announce", announce.node, text=announce.nonce)
         known_node = self.node_table.get(announce.node)
-        old_profile = known_node.profile if known_node is not None else None
-        old_payload_limit = old_profile.payload_bytes if old_profile is not None else 0
-        was_outdated = known_node is not None and known_node.protocol != PROTOCOL
+        old_profile = known_node.profile if known_node else None
+        old_payload_limit = old_profile.payload_bytes if old_profile else 0
+        was_outdated = known_node and known_node.protocol != PROTOCOL
         self.ca_change.pin_key(known_node)
         node, profile_changed = self.node_table.on_announce(now, announce)
         has_new_disk = self.lost_disks.on_announce(now, node.node, old_profile, node.profile)
@@ -302,7 +300,7 @@ class Core:
             self._payload_limits_due_at = self._payload_limits_due_at or now + len(self.node_table) * self.rules.pace_s
         # A flood of announcements must not keep the disk busy. A skipped row is written later, with the counters.
         if known_node is None or has_new_disk or (profile_changed and now - node.persisted_message_at >= 1.0):
-            self._fleet_state.effects.write(node.row())
+            self._effects.write(node.row())
         self._unknown_nodes.forget(node.node)
         self._announcement_queue.on_answer(node.node)
         self._ask_queued_nodes(now)
@@ -339,7 +337,7 @@ class Core:
         """Handle an agent's notice that it is shutting down. Its node is drained."""
         self.ensure_started(now)
         node = self.node_table.get(goodbye.node)
-        if node is not None and node.nonce == goodbye.nonce and node.online and not node.said_goodbye:
+        if node and node.nonce == goodbye.nonce and node.online and not node.said_goodbye:
             self._trace.add(now, "goodbye", node.node)
             node.said_goodbye = True
             self._on_drain_changed(now, node)
@@ -372,8 +370,7 @@ class Core:
         It is either empty, and only shows that the node is alive, or the full heartbeat that it builds on is missing.
         """
         self.ensure_started(now)
-        marked_alive = self.node_table.mark_alive(now, name)
-        if not marked_alive or delta.data:
+        if not self.node_table.mark_alive(now, name) or delta.data:
             self._request_announcement(now, name, delta.site)
 
     def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
@@ -472,7 +469,7 @@ class Core:
             running_nodes = {
                 name
                 for name in finished_job.participants()
-                if (node := self.node_table.get(name)) is not None and node.online and job in node.workers
+                if (node := self.node_table.get(name)) and node.online and job in node.workers
             }
             self.ending_jobs.add(now, job, running_nodes)
         # `owners` gives the node of each slot and task that the reason may mention.
@@ -530,7 +527,7 @@ class Core:
     def take_effects(self) -> list[Effect]:
         """Return the effects to perform now, in order. Each effect is returned once."""
         self.models.checks.start_next()  # the queued exports and validations of models, which run one at a time
-        return self._fleet_state.effects.take()
+        return self._effects.take()
 
     def persist_counters(self) -> None:
         """Write the totals of all telemetry counters, such as bytes sent, to the journal."""
@@ -561,8 +558,8 @@ class Core:
         self._fleet_state.flush_deferred_writes()
         self._fleet_state.send_changed_desired(now)
         if result is not None:
-            self._fleet_state.effects.emit(result)
-        self._fleet_state.effects.emit(SendReply(user, session, reply))
+            self._effects.emit(result)
+        self._effects.emit(SendReply(user, session, reply))
 
     def add_job(self, now: float, job: Job) -> None:
         """Add a submitted job to the queue, and place it at once if possible."""
@@ -611,25 +608,25 @@ class Core:
     def remove_node(self, now: float, name: str) -> None:
         self._trace.add(now, "remove", name)
         self.lost_disks.on_departure(now, name)
-        self._fleet_state.effects.write(*self.node_table.remove(name))
+        self._effects.write(*self.node_table.remove(name))
 
     def fail_job(self, now: float, name: str, reason: str) -> None:
         """Fail a job whose handling repeatedly hits an internal error of the coordinator."""
-        if (entry := self.job_table.get(name)) is not None and entry.job.state not in ENDED_STATES:
+        if (entry := self.job_table.get(name)) and entry.job.state not in ENDED_STATES:
             self._fleet_state.end_job(now, entry.job, FAILED, f"internal error in the coordinator: {reason}")
 
     def drain(self, now: float, node: Node, undo: bool) -> None:
         """Begin to move the tasks off a node or, with `undo`, let it take tasks again."""
         self._trace.add(now, "drain", node.node, text="undo" if undo else "")
         node.drain = not undo
-        self._fleet_state.effects.write(node.row())
+        self._effects.write(node.row())
         self._on_drain_changed(now, node)
 
     def set_metered(self, now: float, node: Node, metered: bool) -> None:
         """Record whether the node's network link is metered, that is, charged by volume."""
         self._trace.add(now, "record", node.node, text=f"link {'metered' if metered else 'normal'}")
         node.metered = metered
-        self._fleet_state.effects.write(node.row())
+        self._effects.write(node.row())
         self._fleet_state.desired_state.mark_changed(node.node, force=True)
 
     def announce_deployments(self, now: float, job: Job, nodes: list[str], text: str) -> None:
@@ -648,15 +645,15 @@ class Core:
             text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.effective_rights)}",
         )
         self._fleet_state.set_node_record(name, record)
-        if (node := self.node_table.get(name)) is not None:
-            self._fleet_state.effects.write(node.row())
+        if node := self.node_table.get(name):
+            self._effects.write(node.row())
             self._watchdog.on_node_announced(now, node)
 
     def set_labels(self, now: float, name: str, labels: dict[str, str]) -> None:
         """Replace the labels that operators have given a node."""
         self._trace.add(now, "record", name, text=f"labels {', '.join(labels)}")
-        self._fleet_state.effects.write(self.node_table.records.put_labels(name, labels))
-        if (node := self.node_table.get(name)) is not None:
+        self._effects.write(self.node_table.records.put_labels(name, labels))
+        if node := self.node_table.get(name):
             node.operator_labels = labels
             self._watchdog.on_node_announced(now, node)
 
@@ -743,7 +740,7 @@ class Core:
 
     def _send_identify(self, now: float, name: str, site: str) -> None:
         for candidate_site in self._unknown_nodes.sites_to_ask(now, name, self.node_table, site):
-            self._fleet_state.effects.emit(SendToNode(name, candidate_site, Identify()))
+            self._effects.emit(SendToNode(name, candidate_site, Identify()))
 
     # -- the life of a job -----------------------------------------------------------------
 

@@ -62,6 +62,10 @@ def require_alarm(core: Core, number: int) -> AlarmRecord:
     return record
 
 
+def _require_alarms(core: Core, numbers: Sequence[int]) -> list[AlarmRecord]:
+    return [require_alarm(core, number) for number in dict.fromkeys(numbers)]
+
+
 def described(core: Core, record: AlarmRecord) -> Alarm:
     """Say what a pending verdict waits for."""
     alarm, state = core.lost_disks.with_loss(record, record.to_api()), record.verdict_state
@@ -82,7 +86,7 @@ def described(core: Core, record: AlarmRecord) -> Alarm:
 
 
 def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int], note: str | None = None) -> AlarmList:
-    records = [require_alarm(core, number) for number in dict.fromkeys(numbers)]
+    records = _require_alarms(core, numbers)
     for record in records:
         record.acknowledged_by = record.acknowledged_by or user
         record.note = record.note if note is None else printable(note).strip()
@@ -106,7 +110,7 @@ def reopen(core: Core, now: float, user: str, request_id: str, request: ReopenAl
         record.verdict, record.fault, record.closed_by, record.closed_at = None, "", "", None
         core.alarms.records.save(record)
     core.alarms.ask_nodes(now)
-    return _listed(core, now, [require_alarm(core, number) for number in dict.fromkeys(request.alarms)])
+    return _listed(core, now, _require_alarms(core, request.alarms))
 
 
 def _give_verdicts(
@@ -119,7 +123,7 @@ def _give_verdicts(
     force: bool,
 ) -> list[AlarmRecord]:
     """Return the records that are to change, which a repeated request has none of."""
-    records = [require_alarm(core, number) for number in dict.fromkeys(request.alarms)]
+    records = _require_alarms(core, request.alarms)
     if core.audit.is_repeat(user, request_id, request.command):
         return []
     time = core.alarms.unix_time(now)

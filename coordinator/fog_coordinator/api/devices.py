@@ -39,9 +39,8 @@ def add_devices(core: Core, now: float, user: str, request: AddDevices) -> Devic
         if reason := core.revocations.refusal(name):
             raise Refused(reason)
         old_record = records.get(name)
-        is_recorded_node = old_record is not None and not old_record.device
-        is_unrecorded_node = old_record is None and core.node_table.get(name) is not None
-        if is_recorded_node or is_unrecorded_node:
+        is_node = not old_record.device if old_record else core.node_table.get(name) is not None
+        if is_node:
             raise ConfigError(f"{name!r} is a node; `fogctl node set {name} --right infer` lets it send requests")
     if (count := len({*records.inference_clients(), *request.devices})) > MAX_DEVICES:
         raise Refused(

@@ -32,7 +32,7 @@ def accept_drift(core: Core, now: float, user: str, request_id: str, request: Ac
     if info is None:
         raise ConfigError(f"{job.id} is not a serving job, so it measures no drift")
     if job.serving is None or job.state != RUNNING:
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')}, so no node measures drift")
+        raise Refused(f"{job.id} is {job.state_words}, so no node measures drift")
     servers = {server.node: server for server in info.nodes}
     already_sent = {
         node: sent for node, sent in job.serving.drift_acceptances.items() if sent.request == (user, request_id)
@@ -70,8 +70,7 @@ def _check_named_nodes(job: Job, servers: dict[str, ServingNodeInfo], names: tup
     for node in nodes:
         if node not in servers:
             raise ConfigError(f"node {node!r} of {job.id}: {config.unknown_name_message(node, list(servers), 'node')}")
-    refusals = [(node, reason) for node in nodes if (reason := _refusal(servers[node]))]
-    if refusals:
+    if refusals := [(node, reason) for node in nodes if (reason := _refusal(servers[node]))]:
         raise Refused("; ".join([*group_nodes_by_text(refusals), "nothing was changed"]))
     return nodes
 
@@ -81,7 +80,7 @@ def _choose_drifting_nodes(servers: dict[str, ServingNodeInfo]) -> tuple[list[st
     nodes = []
     skipped = {}
     for node, server in servers.items():
-        is_drifting = server.drift is not None and server.drift.state == "drifting"
+        is_drifting = server.drift and server.drift.state == "drifting"
         if not is_drifting and server.state != "offline":
             continue
         cause = server.drift.cause if server.drift else None

@@ -72,15 +72,13 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     check_files(job_spec(job_file), core.files)
     if method.serves:
         check_serving_job(job_file, core.job_table, core.models, core.node_table)
-    same_name_job = next(
-        (job for job in core.job_table.jobs if job.name == job_file.name and job.state not in ENDED_STATES), None
-    )
-    if same_name_job is not None:
-        raise Refused(
-            f"a job named {job_file.name!r} is {same_name_job.state.replace('_', ' ')}; "
-            "cancel it, wait for its end, or choose another name"
-        )
-    if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
+    for live in core.job_table.live:
+        if live.job.name == job_file.name:
+            raise Refused(
+                f"a job named {job_file.name!r} is {live.job.state_words}; "
+                "cancel it, wait for its end, or choose another name"
+            )
+    if len(core.job_table.live) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
     if reason := oversize_reason(job_file, method, (), core.node_table):
         raise Refused(reason)
@@ -104,27 +102,20 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     if job_file.privacy.dp:
         job.rdp = ZERO_RDP  # the job's own spending, in Rényi differential privacy
     # A job that converts a version to ONNX (an export) adds files to that version, so the user must own it.
-    if (
-        method.gives_exports
-        and job.pinned_model is not None
-        and (version := core.models.get(*job.pinned_model)) is not None
-    ):
+    if method.gives_exports and job.pinned_model and (version := core.models.get(*job.pinned_model)):
         check_owner(core, user, version.ref, version.user)
-        inputs = version.card.inputs if version.card is not None else None
-        if inputs is not None and any(vocabulary_of(inputs)):
+        if version.card and (inputs := version.card.inputs) and any(vocabulary_of(inputs)):
             # The model card lists the values of categorical columns (the vocabulary). As part of the job's inputs,
             # they reach the node encrypted.
             job.inputs = Inputs(inputs.shape, columns=inputs.columns)
-    replaced_entry = core.job_table.get(job.id)
-    if replaced_entry is not None:
+    if replaced_entry := core.job_table.get(job.id):
         core.remove_job(now, replaced_entry.job)
     core.add_job(now, job)
-    is_replacement = replaced_entry is not None
     return JobSubmitted(
         job=job.id,
         state=job.state,
         repeated=False,
-        replaced=is_replacement,
+        replaced=replaced_entry is not None,
         note=note or UNSET,
         notes=choice_notes(job) or UNSET,
     )
@@ -139,9 +130,8 @@ def _free_id(core: Core, name: str, user: str) -> str:
 
     def is_taken(job_id: str) -> bool:
         entry = core.job_table.get(job_id)
-        if entry is not None and not _is_failed_attempt(core, entry.job, name, user):
-            return True
-        return core.adoption.is_name_held(job_id)
+        is_kept = entry is not None and not _is_failed_attempt(core, entry.job, name, user)
+        return is_kept or core.adoption.is_name_held(job_id)
 
     return free_job_id(name, is_taken)
 
@@ -165,9 +155,7 @@ def stop(core: Core, now: float, job: Job) -> JobStateReply:
     if job.state in ENDED_STATES and not job.stop_reason:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
     if job.state not in ENDED_STATES and not (job.is_in_progress or job.serves):
-        raise Refused(
-            f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it"
-        )
+        raise Refused(f"{job.id} is {job.state_words} and has no model yet; `fogctl job cancel {job.id}` ends it")
     if not job.stop_reason:  # a repeated stop is the same stop
         if not job.serves:
             _require_upgraded(core, job)

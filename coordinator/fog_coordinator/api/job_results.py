@@ -20,6 +20,7 @@ from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.evaluation.source_contributions import without_breakdowns
 
 
@@ -34,9 +35,10 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
     has_model = job.state in ENDED_STATES and (job.digest or job.personalised_digests)
     if job.state != FINISHED and not has_model:
         reason_suffix = f": {job.reason}" if job.reason else ""
-        raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no result{reason_suffix}")
-    history = core.job_table[job.id].history
-    round_ = _resolve_round(core, job, requested_round)  # 0 stands for the final model
+        raise Refused(f"{job.id} is {job.state_words} and has no result{reason_suffix}")
+    entry = core.job_table[job.id]
+    history = entry.history
+    round_ = _resolve_round(entry, requested_round)  # 0 stands for the final model
     metrics = history.rounds[round_].record.numbers if round_ in history.rounds else job.metrics
     return JobResult(
         now=now,
@@ -44,23 +46,23 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
         state=job.state,
         numbers=without_breakdowns(metrics),
         baseline=baseline_of(metrics, job.inputs),
-        report=job_report(core.job_table[job.id], round_) if round_ else UNSET,
+        report=job_report(entry, round_) if round_ else UNSET,
         rounds=history.newest_round,
         digest=job.kept_digests[round_] if round_ else job.digest,
         round=round_,
         status=job_status.status(core, now, job),
-        model=build_model_card(core.job_table[job.id], round_),
+        model=build_model_card(entry, round_),
         # `gives_model` is false for a method whose result is something other than the weights of the job's model.
-        overlaid=bool(job.personalised_models) and core.job_table[job.id].method.gives_model,
+        overlaid=bool(job.personalised_models) and entry.method.gives_model,
     )
 
 
-def _resolve_round(core: Core, job: Job, requested_round: str) -> int:
+def _resolve_round(entry: JobEntry, requested_round: str) -> int:
     """Return the number of the round that `requested_round` names, or 0 if that is the last round.
 
     It may be 'best', a number, or empty for the last round. Raise Refused if that round's model was not kept.
     """
-    entry = core.job_table[job.id]
+    job = entry.job
     last_round = entry.history.newest_round
     if requested_round == "best":
         candidate_rounds = {*job.kept_digests, last_round} if entry.file.evaluation.keep_best else None

@@ -10,7 +10,7 @@ Some fields of the replies keep older names: `why` is the reason for the state, 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, islice
 from typing import TypeVar
 
@@ -19,6 +19,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.grouping import grouped
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.number_sets import set_bits
 from fog_common.wire.api.contributions import ContributionReport, NodeContribution
@@ -44,7 +45,6 @@ from fog_common.wire.api.states import (
     WAITING,
 )
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
-from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import format_list
 from fog_coordinator.alarms.consent import consent_warnings
 from fog_coordinator.api import plans
@@ -114,10 +114,8 @@ SHOW_ENDED_FOR_S = 300.0
 def require_job(core: Core, name: str) -> Job:
     """Return the job with this id, or raise ConfigError."""
     if name not in core.job_table:
-        if len(core.job_table):
-            problem = config.unknown_name_message(name, sorted(core.job_table.names), "job")
-        else:
-            problem = "there are no jobs yet"
+        names = sorted(core.job_table.names)
+        problem = config.unknown_name_message(name, names, "job") if names else "there are no jobs yet"
         raise ConfigError(f"job {name!r}: {problem}")
     return core.job_table[name].job
 
@@ -161,11 +159,10 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     """Return the job's full status, with one page of the rounds after `after_round`."""
     entry = core.job_table[job.id]
     sent = job.sent_bytes()
-    records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
+    records = entry.history.records
     job_summary = summary(core, now, job, with_all_nodes=True)
-    nodes_by_slot = dict(
-        sorted((assignment.slot, assignment.node) for assignment in job.assignments if assignment.slot >= 0)
-    )
+    nodes_by_slot = {slot: assignment.node for slot, assignment in job.by_slot.items()}
+    last_rounds = _last_rounds(records, nodes_by_slot)
     averaged_peers = peer_models(job, nodes_by_slot)
     round_usage = usage_by_round(core, job)
     slot_infos = () if job.serves else data_slots(entry)
@@ -185,12 +182,20 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
             *missing_update_lines(entry),
             *secure_aggregation_problems(entry),
             *missing_metric_problems(entry),
-            *_keys_without_effect(core, job),
+            *(_if_readable(lambda: _keys_without_effect(entry)) or ()),
             *_worker_problems(core, job),
         ),
         waits=tuple(_wait_info(wait, now) for wait in job_waits(core, now, job)),
         watching=_online_standby_nodes(core, job),
-        tasks=_task_infos(core, job),
+        tasks=tuple(
+            task_info(
+                core,
+                job,
+                assignment,
+                last_rounds.get(assignment.slot, 0) if assignment.slot >= 0 else entry.history.newest_round,
+            )
+            for assignment in job.assignments
+        ),
         history=tuple(
             _round_info(closed_round, round_usage[closed_round.record.round], job_summary.headline, nodes_by_slot)
             for closed_round in _first_page(entry.history.rounds_after(after_round))
@@ -226,8 +231,8 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
         step_bytes=_if_readable(lambda: plans.step_bytes(job, entry.file, records)),  # the traffic of one training step
         plan=plans.plan_report(job, entry.history, round_usage),  # the predicted and the measured costs
-        chain=_if_readable(lambda: chain_of(core, job, entry.file, now) or UNSET) or UNSET,
-        limit=_if_readable(lambda: job_limit(entry, core.node_table) or UNSET) or UNSET,
+        chain=_if_readable(lambda: chain_of(core, job, entry.file, now)) or UNSET,
+        limit=_if_readable(lambda: job_limit(entry, core.node_table)) or UNSET,
         sources=source_infos(entry),  # for a model with inputs from several sources
         contributions=contribution_report(core, entry),  # each node's contribution to the model, if the job asks
         slots=slot_infos,
@@ -244,8 +249,8 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),
         buddies=dict(job.replica_holders),
         digest=job.digest,  # of the final weights
-        version=registered_model.ref if registered_model is not None else "",
-        set_aside=(registered_model.set_aside if registered_model is not None else "") or UNSET,
+        version=registered_model.ref if registered_model else "",
+        set_aside=(registered_model and registered_model.set_aside) or UNSET,
         module=job.module,  # the Python file of a custom model
         # A warning if cluster heads (intermediate aggregators) train as well.
         heads_with_data=heads_with_data_warning(job) or "",
@@ -284,18 +289,15 @@ def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse
     )
 
 
-def _keys_without_effect(core: Core, job: Job) -> list[str]:
+def _keys_without_effect(entry: JobEntry) -> list[str]:
     """Return warnings about keys of the job file that do not work as intended on the nodes that the job got."""
-    try:
-        if job.started_at is None:
-            return []
-        file = core.job_table[job.id].file
-        return [
-            *flat_tree_warnings(file, {assignment.role for assignment in job.assignments}),
-            *map(": ".join, few_nodes_warning(file, len(job.roster)).items()),
-        ]
-    except ConfigError:
+    job = entry.job
+    if job.started_at is None:
         return []
+    return [
+        *flat_tree_warnings(entry.file, {assignment.role for assignment in job.assignments}),
+        *map(": ".join, few_nodes_warning(entry.file, len(job.roster)).items()),
+    ]
 
 
 def _if_readable(describe: Callable[[], _T]) -> _T | None:
@@ -309,11 +311,8 @@ def _if_readable(describe: Callable[[], _T]) -> _T | None:
 def current_round(core: Core, job: Job) -> int:
     """Return the round that the root task (such as the FedAvg server) has open, or else the last closed one."""
     newest_round = core.job_table[job.id].last_round
-    root = root_state(core, job)
-    if root is None or job.state != RUNNING:
-        return newest_round
-    root_report, _ = root
-    return max(newest_round, root_report.round)
+    root = root_state(core, job) if job.state == RUNNING else None
+    return max(newest_round, root[0].round) if root else newest_round
 
 
 def status_line(core: Core, now: float, job: Job) -> str:
@@ -325,7 +324,7 @@ def status_line(core: Core, now: float, job: Job) -> str:
         is_round_known = entry.last_round or not job.adopted  # a job that was taken over has lost its history
         rounds = f" after {entry.last_round} of {job.rounds} rounds" if job.rounds and is_round_known else ""
         missing_lines = [] if job.state == FAILED else missing_update_lines(entry)
-        reason = "; ".join(text for text in (job.reason, *missing_lines) if text)
+        reason = "; ".join(filter(None, (job.reason, *missing_lines)))
         reason_suffix = reason.removeprefix(f"{job.state} ")
         if reason_suffix != reason:
             return f"{job.state}{rounds}, {reason_suffix}"  # cancelled after 3 of 9 rounds, by its user
@@ -345,7 +344,7 @@ def status_line(core: Core, now: float, job: Job) -> str:
     texts = [_format_wait(wait, now) for wait in current_waits if not wait.minor]
     if job.state == RUNNING:
         prefix = f"round {current_round(core, job)}: " if job.rounds else ""
-        return prefix + ("; ".join(texts) if texts else "computing")
+        return prefix + ("; ".join(texts) or "computing")
     return "; ".join(texts) or job.state
 
 
@@ -379,33 +378,15 @@ def _worker_problems(core: Core, job: Job) -> list[str]:
     return merge_similar_problems(problems)
 
 
-def _task_infos(core: Core, job: Job) -> tuple[TaskInfo, ...]:
-    history = core.job_table[job.id].history
-    last_rounds = _last_rounds(
-        history.rounds_after(0), [assignment.slot for assignment in job.assignments if assignment.slot >= 0]
-    )
-    return tuple(
-        task_info(
-            core, job, assignment, last_rounds.get(assignment.slot, 0) if assignment.slot >= 0 else history.newest_round
-        )
-        for assignment in job.assignments
-    )
-
-
-def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[int, int]:
+def _last_rounds(records: Sequence[RoundRecord], slots: Iterable[int]) -> dict[int, int]:
     """Return the last closed round to which each slot contributed. A round that lists no slots counts for all."""
     last_rounds: dict[int, int] = {}
     # Bit i of each mask, and of `record.slots`, stands for slot i.
-    remaining_mask = sum(1 << slot for slot in set(slots))
-    for closed_round in reversed(rounds):
-        counted_mask = remaining_mask
-        if closed_round.record.slots:
-            counted_mask &= int.from_bytes(closed_round.record.slots, "little")
+    remaining_mask = sum(1 << slot for slot in slots)
+    for record in reversed(records):
+        counted_mask = remaining_mask & int.from_bytes(record.slots, "little") if record.slots else remaining_mask
         remaining_mask ^= counted_mask
-        while counted_mask:
-            slot = counted_mask.bit_length() - 1
-            last_rounds[slot] = closed_round.record.round
-            counted_mask ^= 1 << slot
+        last_rounds |= dict.fromkeys(set_bits(counted_mask), record.round)
         if not remaining_mask:
             break
     return last_rounds
@@ -416,11 +397,12 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
 
     `last_round` is shown if the task reports no round, because it has ended or is restarting, or its node is offline.
     """
-    worker: WorkerState | None = None
-    if job.state not in ENDED_STATES:
-        worker = worker_of(job, core.node_table.get(assignment.node))
-    reported_states = worker.tasks if worker is not None else ()
-    state = next((state for state in reported_states if state.task == assignment.task), None)
+    node = core.node_table.get(assignment.node)
+    worker = None if job.state in ENDED_STATES else worker_of(job, node)
+    state = next((state for state in worker.tasks if state.task == assignment.task), None) if worker else None
+    phase = ""
+    if node and worker:  # what a node has reported before it went offline is no longer true
+        phase = OFFLINE if node.state == OFFLINE else worker.phase
     return TaskInfo(
         task=assignment.task,
         role=assignment.role,
@@ -432,20 +414,12 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
         live=assignment.incarnation > 0 and job.state not in ENDED_STATES,
         incarnation=assignment.incarnation,
         since=assignment.live_since_view,
-        round=state.round if state is not None and state.round else last_round,
-        labels=state.checkpoint_labels if state is not None else (),
-        note=state.status_note if state is not None else "",
-        phase=_worker_phase(core, assignment.node, worker),
-        rss_bytes=worker.gauges.get("rss_bytes") if worker is not None else None,
+        round=state.round if state and state.round else last_round,
+        labels=state.checkpoint_labels if state else (),
+        note=state.status_note if state else "",
+        phase=phase,
+        rss_bytes=worker.gauges.get("rss_bytes") if worker else None,
     )
-
-
-def _worker_phase(core: Core, name: str, worker: WorkerState | None) -> str:
-    """Return the phase of a worker. What a node has reported before it went offline is no longer true."""
-    node = core.node_table.get(name)
-    if worker is None or node is None:
-        return ""
-    return OFFLINE if node.state == OFFLINE else worker.phase
 
 
 def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
@@ -500,10 +474,8 @@ def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterato
 
 def _latest_metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float]:
     """Return the newest value of each metric, without the breakdowns by slot or data source."""
-    latest: dict[str, float] = {}
-    for record in records:
-        latest.update(record.numbers)
-    return without_breakdowns({**latest, **job.metrics})
+    latest = {name: value for record in records for name, value in record.numbers.items()}
+    return without_breakdowns(latest | job.metrics)
 
 
 def budget_usages(core: Core, job: Job, now: float) -> list[budgets.BudgetUsage]:
@@ -525,10 +497,8 @@ def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | Uns
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
         return UNSET
     # For each of a node's slots: its total gain, its measured rounds, and how many of those were pooled.
-    gains_by_node: dict[str, list[tuple[float, int, int]]] = {}
-    if entry.history.gains:
-        for slot, node in enumerate(job.roster):
-            gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
+    slots = enumerate(job.roster if entry.history.gains else ())
+    gains_by_node = grouped((node, entry.history.gains.get(slot, (0.0, 0, 0))) for slot, node in slots)
     gains = {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()}
     usage = usage_by_node(core, job)
     total_gain = sum(max(0.0, gain) for gain in gains.values())

@@ -27,13 +27,13 @@ def link_bytes(core: Core, job: Job) -> LinkBytes | UnsetType:
     `downloaded` counts the job's files that the nodes have fetched.
     """
     worker_counters = core.job_table[job.id].worker_counters
-    if LINK_SENT_COUNTER not in worker_counters.sums and DOWNLOADED_COUNTER not in worker_counters.sums:
-        return UNSET
     counts = {
         name: int(min(worker_counters.sums[name], MAX_SAFE_INTEGER))
         for name in (LINK_SENT_COUNTER, LINK_RECEIVED_COUNTER, DOWNLOADED_COUNTER)
         if name in worker_counters.sums
     }
+    if LINK_SENT_COUNTER not in counts and DOWNLOADED_COUNTER not in counts:
+        return UNSET
     # Count the nodes that have sent payload for the job (`job.traffic`), but report no count for their link.
     unreported = sum(
         sent_bytes > 0 and worker_counters.node_total(node, LINK_SENT_COUNTER) is None
@@ -52,19 +52,13 @@ def transfers(core: Core, job: Job) -> tuple[TransferInfo, ...]:
     if job.state not in PLACED_STATES:
         return ()
     # `node.link` is the node's latest report on its network link.
-    nodes = [
-        node
-        for node in map(core.node_table.get, sorted(job.participants()))
-        if node and node.online and node.link and node.link.transfers
-    ]
+    nodes = [node for node in map(core.node_table.get, sorted(job.participants())) if node and node.online]
     by_pair: dict[tuple[str, str], TransferInfo] = {}
     for node in sorted(nodes, key=lambda node: node.last_heartbeat_at):
         for transfer in node.link.transfers if node.link else ():
             if transfer.job == job.id:
-                if transfer.sending:
-                    sender, receiver = node.node, printable(transfer.peer)
-                else:
-                    sender, receiver = printable(transfer.peer), node.node
+                peer = printable(transfer.peer)
+                sender, receiver = (node.node, peer) if transfer.sending else (peer, node.node)
                 by_pair[sender, receiver] = TransferInfo(
                     sender=sender,
                     receiver=receiver,

@@ -58,17 +58,17 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
         raise ConfigError(f"{job.id} has had no worker on {node.node}, only on {format_list(sorted(nodes))}")
     if node.absence:
         return replace(empty_log, absent=f"{node.node} {node.absence}")
-    keys = core.credentials.keys if node.certificate_holder is not None else None
-    reader = LogReader(COORDINATOR, keys.certificate) if keys is not None else None
+    keys = core.credentials.keys if node.certificate_holder else None
+    reader = LogReader(COORDINATOR, keys.certificate) if keys else None
     chunk, waited_s = core.relay.fetch_log(now, user, node, request, reader or UNSET)
     if chunk is None:
-        if waited_s >= NO_ANSWER_AFTER_S + (SEALING_S if reader is not None else 0.0):
+        if waited_s >= NO_ANSWER_AFTER_S + (SEALING_S if reader else 0.0):
             return replace(empty_log, absent=f"{node.node} does not answer")
         return replace(empty_log, ended=False)
     if chunk.refusal:
         raise Refused(f"{node.node} does not show its log: {printable(chunk.refusal)}")
     text = chunk.text if reader is None else b""
-    if keys is not None and reader is not None and chunk.sealed_text is not UNSET:
+    if keys and reader and chunk.sealed_text is not UNSET:
         try:
             text = open_sealed_text(keys, reader, job.id, chunk, node.node)
         except WireError as error:

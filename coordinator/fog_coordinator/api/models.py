@@ -80,8 +80,8 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
     )
 
 
-def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
-    version = next((stored for stored in core.models.versions(check.name) if stored.source == check.source), None)
+def _find_pushed_version(core: Core, request: PushModel | ReadPush) -> ModelPushed | None:
+    version = next((stored for stored in core.models.versions(request.model) if stored.source == request.file), None)
     if version is None:
         return None
     notes = version.exports["float32"].notes if "float32" in version.exports else UNSET
@@ -94,7 +94,7 @@ def push(core: Core, user: str, request: PushModel) -> ModelPushed:
     check = CheckModel(request.model, number=0, source=request.file, user=user)  # 0: it has no version number yet
     _check_uploaded(core, check.source)
     check_model_name(core.models, check.name)
-    if (pushed := _find_pushed_version(core, check)) is not None:
+    if pushed := _find_pushed_version(core, request):
         return replace(pushed, repeated=True)
     check_name_owner(core, user, check.name)
     if not checks.has(check) and sum(other.user == check.user for other in checks) >= MAX_PENDING_PUSHES:
@@ -106,7 +106,7 @@ def push(core: Core, user: str, request: PushModel) -> ModelPushed:
 def push_state(core: Core, request: ReadPush) -> ModelPushed:
     """Return the version that a push has made, or an empty name while it is checked. Raise ConfigError if it failed."""
     check = CheckModel(request.model, number=0, source=request.file)
-    if (pushed := _find_pushed_version(core, check)) is not None:
+    if pushed := _find_pushed_version(core, request):
         return pushed
     if core.models.checks.has(check):
         return ModelPushed(model="")
@@ -132,7 +132,7 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     tagged_version = next(
         (other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None
     )
-    if tagged_version is not None and request.remove:
+    if tagged_version and request.remove:
         raise ConfigError(f"{tagged_version.ref} has the tag {tag}, not {version.ref}")
     for changed_version in filter(None, (version, tagged_version)):
         check_owner(core, user, changed_version.ref, changed_version.user)
@@ -141,12 +141,10 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     tags = tuple(sorted({*version.tags} - {tag} if request.remove else {*version.tags, tag}))
     if len(tags) > MAX_TAGS_PER_VERSION:
         raise Refused(f"{version.ref} has {MAX_TAGS_PER_VERSION} tags already; remove one first")
-    if tagged_version is not None:
+    if tagged_version:
         core.models.set_tags(tagged_version, tuple(other for other in tagged_version.tags if other != tag))
     core.models.set_tags(version, tags)
-    return ModelTagged(
-        model=version.ref, tags=tags, moved_from=tagged_version.ref if tagged_version is not None else ""
-    )
+    return ModelTagged(model=version.ref, tags=tags, moved_from=tagged_version.ref if tagged_version else "")
 
 
 def remove(core: Core, user: str, ref: str) -> ModelRemoved:
@@ -158,10 +156,10 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
         return ModelRemoved(model=ref)
     # A version whose stored record is damaged, or has an unknown format, can still be removed. Its owner is unknown.
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)
-    check_owner(core, user, ref, version.user if version is not None else "")
+    check_owner(core, user, ref, version.user if version else "")
     if uses := model_uses(core.job_table, core.node_table, core.models).get(ref):
         raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when nothing needs it")
-    if version is not None and version.tags:
+    if version and version.tags:
         raise Refused(
             f"{ref} is tagged {', '.join(version.tags)}; first `fogctl model tag {ref} {version.tags[0]} --remove`"
         )

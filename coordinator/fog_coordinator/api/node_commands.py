@@ -7,6 +7,8 @@ record. This module also builds the certificate revocation list.
 
 from __future__ import annotations
 
+from itertools import chain
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -58,8 +60,7 @@ def remove(core: Core, now: float, name: str) -> None:
             name in (assignment.node, assignment.checkpoint_source) for assignment in job.assignments
         ):
             raise Refused(
-                f"{name} has a task of {job.id}, which is {job.state.replace('_', ' ')}; "
-                "remove it when that job has ended"
+                f"{name} has a task of {job.id}, which is {job.state_words}; remove it when that job has ended"
             )
     core.enrolments.withdraw_token(name)
     core.remove_node(now, name)
@@ -99,8 +100,7 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         return NodeUpdated(
             node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels
         )
-    missing_keys = [key for key in ("tier", "site") if not getattr(request, key)] if old_record is None else []
-    if missing_keys:
+    if old_record is None and (missing_keys := [key for key in ("tier", "site") if not getattr(request, key)]):
         raise ConfigError(
             f"node {name!r} has no record yet: pass {' and '.join(f'--{key}' for key in missing_keys)}, too"
         )
@@ -108,29 +108,21 @@ def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdat
         raise ConfigError(f"rights: {conflicting[0]} is both granted and taken away; choose one")
     tier = request.tier or (old_record.tier if old_record else "")
     site = request.site or (old_record.site if old_record else "")
-    record = config.convert(
-        {
-            "tier": tier,
-            "site": site,
-            "rights": old_record.rights if old_record else None,
-            "device": bool(old_record and old_record.device),
-        },
-        NodeRecord,
-    )
+    kept = {"rights": old_record.rights, "device": old_record.device} if old_record else {}
+    record = config.convert({"tier": tier, "site": site, **kept}, NodeRecord)
     if request.rights or request.without:
         granted_rights = {*record.effective_rights, *request.rights} - {*request.without}
         record = replace(record, rights=tuple(right for right in RIGHTS if right in granted_rights))
     if record != old_record:
         core.admit_node(now, name, record)  # stores the record
     _set_labels_and_link(core, now, request, labels)
-    current_labels = node.labels if node is not None else core.node_table.records.labels(name)
     return NodeUpdated(
         node=name,
         tier=record.tier,
         site=record.site,
         rights=record.effective_rights,
         seen=node is not None,
-        labels=current_labels,
+        labels=node.labels if node else core.node_table.records.labels(name),
     )
 
 
@@ -196,9 +188,7 @@ def revocation_list(core: Core) -> RevocationList:
         raise Refused("the coordinator cannot sign the list: its configuration has no `ca_key:`")
     serials = core.revocations.revoked_serials()
     return RevocationList(
-        pem=core.credentials.issuer.revocation_list(
-            serial for node_serials in serials.values() for serial in node_serials
-        ),
+        pem=core.credentials.issuer.revocation_list(chain.from_iterable(serials.values())),
         nodes=tuple(name for name, node_serials in serials.items() if node_serials),
         unknown=tuple(name for name, node_serials in serials.items() if not node_serials),
     )

@@ -68,7 +68,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         version=profile.version,
         labels=node.labels,
         disk_free_bytes=free_disk_bytes(node),
-        certificate_ends_at=node.certificate_holder.expires_at if node.certificate_holder is not None else None,
+        certificate_ends_at=node.certificate_holder.expires_at if node.certificate_holder else None,
         note="; ".join(filter(None, notes)),
         admitted=not core.node_table.records.is_unadmitted(node.node),
         exclusion_reason=node.no_work_reason,
@@ -105,7 +105,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         serving_report = next((task.serving for task in worker.tasks if task.serving is not None), None)
         provider, provider_note = provider_info(serving_report)
         entry = core.job_table.get(worker.job)
-        sources, _ = current_sources(entry.job, node) if entry is not None else ([], [])
+        sources, _ = current_sources(entry.job, node) if entry else ([], [])
         workers.append(
             WorkerInfo(
                 job=worker.job,
@@ -134,14 +134,13 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         ledgers=node.privacy_ledgers,
         link=node.link,
         memory_reserved_bytes=node.serving_bytes,
-        rights=node.record.effective_rights if node.record is not None else None,
+        rights=node.record.effective_rights if node.record else None,
     )
 
 
 def require_node(core: Core, name: str) -> Node:
     """Return the node with this name, or raise ConfigError."""
-    node = core.node_table.get(name)
-    if node is None:
+    if (node := core.node_table.get(name)) is None:
         raise ConfigError(
             f"node {name!r}: {config.unknown_name_message(name, [node.node for node in core.node_table], 'node')}"
         )
@@ -170,7 +169,9 @@ def _state_note(core: Core, now: float, node: Node) -> str:
         return f"offline{format_elapsed(now, node.since)}: {node.reason}"
     if node.leaving:
         moving = movable_tasks_on(core, node.node)
-        finishing = _finishing_tasks_on(core, node.node)
+        finishing = _matching_tasks(
+            core, node.node, lambda task: not task.movable and task.node == node.node and task.incarnation > 0
+        )
         remaining = [
             f"{', '.join(tasks)} to {action}"
             for tasks, action in ((moving, "move"), (finishing, "finish the round"))
@@ -179,16 +180,6 @@ def _state_note(core: Core, now: float, node: Node) -> str:
         return f"draining: {'; '.join(remaining)}" if remaining else "drained: nothing of any job runs here"
     # Jobs that the node runs or stores, but that the coordinator has not recovered (adopted) from it.
     return "; ".join(core.adoption.describe_unknown_jobs(node))
-
-
-def _finishing_tasks_on(core: Core, name: str) -> list[str]:
-    """Return the tasks that still run on the node and cannot move, because their data is there.
-
-    An assignment's `incarnation` is 0 while no worker runs its task.
-    """
-    return _matching_tasks(
-        core, name, lambda assignment: not assignment.movable and assignment.node == name and assignment.incarnation > 0
-    )
 
 
 def _matching_tasks(core: Core, name: str, predicate: Callable[[Assignment], bool]) -> list[str]:

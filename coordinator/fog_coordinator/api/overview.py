@@ -54,11 +54,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
     operator, is trusted without a check. `unreadable_rows` describes damage to the coordinator's database.
     `role` says what the asking user is allowed to do.
     """
-    unrestricted = []
-    if core.node_table.records.is_open_fleet:
-        unrestricted.append("nodes")
-    if core.operators.is_unrestricted:
-        unrestricted.append("operators")
+    is_open = {"nodes": core.node_table.records.is_open_fleet, "operators": core.operators.is_unrestricted}
     problems_by_node = ((node.node, text) for node in core.node_table for text in node_problems(core, now, node))
     return Pong(
         now=now,
@@ -72,7 +68,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
         unknown=tuple(
             f"{node.node} {text}" for node in core.node_table for text in core.adoption.describe_unknown_jobs(node)
         ),
-        open=tuple(unrestricted),
+        open=tuple(kind for kind in is_open if is_open[kind]),
         clocks={
             node.node: round(skew_s, 1) for node in core.node_table if (skew_s := clock_skew_s(core, node)) is not None
         },
@@ -114,9 +110,7 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     """
     history = core.job_table[job.id].history
     sent = job.sent_bytes()
-    round_metrics = [
-        history.rounds[round_number].record.numbers for round_number in sorted(history.rounds)[-PLOTTED_ROUNDS:]
-    ]
+    round_metrics = [history.metrics_of(number) for number in sorted(history.rounds)[-PLOTTED_ROUNDS:]]
     summary = job_status.summary(core, now, job)
     # If privacy noise gives the accuracy an error bar, that is plotted too.
     names = names_with_error_bar((metric.name for metric in summary.headline), history.metric_names)

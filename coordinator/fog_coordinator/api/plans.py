@@ -114,9 +114,9 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
             )
             for assignment in job.assignments
         ),
-        choice=None if job.plan is None else plan_info(job.plan, job.rounds),
-        runner_up=None if job.runner_up is None else plan_info(job.runner_up, job.rounds),
-        with_placement=None if faster_plan is None else plan_info(faster_plan, job.rounds),
+        choice=plan_info(job.plan, job.rounds) if job.plan else None,
+        runner_up=plan_info(job.runner_up, job.rounds) if job.runner_up else None,
+        with_placement=plan_info(faster_plan, job.rounds) if faster_plan else None,
         waits_for=tuple(
             sorted({busy_nodes[assignment.node] for assignment in job.assignments if assignment.node in busy_nodes})
         ),
@@ -186,9 +186,10 @@ def _planned_replicas(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, 
 
 
 def _dry_run_note(job: Job, chain_notes: list[str]) -> str:
-    if chain_notes:
-        return f"serves {job.spec['model']['registry']} until it is stopped; at first {'; '.join(chain_notes[:3])}"
-    if job.serves:
+    if job.serves or chain_notes:
+        serves = f"serves {job.spec['model']['registry']} until it is stopped"
+        if chain_notes:
+            return f"{serves}; at first {'; '.join(chain_notes[:3])}"
         if job.serving is None:
             memory = f"{job.serving_bytes() / 1e6:.0f} MB for it and room for the model, whose size is known after the export"
         else:
@@ -197,7 +198,7 @@ def _dry_run_note(job: Job, chain_notes: list[str]) -> str:
             memory = f"{largest.alone_bytes / 1e6:.0f} MB for it"
             if shared_bytes := sum(largest.shared.values()):
                 memory += f", of which other built-in models can share {shared_bytes / 1e6:.0f} MB"
-        return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {memory}"
+        return f"{serves}; each node keeps {memory}"
     if job.spec.get("topology") == "auto":
         return "the tree is chosen from the links"
     if job.plan is not None:
@@ -232,9 +233,7 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
         )
     except ConfigError:
         return None
-    if choice.plan is not None and job.plan is not None and choice.plan.seconds < job.plan.seconds:
-        return choice.plan
-    return None
+    return choice.plan if choice.plan and job.plan and choice.plan.seconds < job.plan.seconds else None
 
 
 def plan_info(plan: PlacementPlan, rounds: int) -> PlanInfo:
@@ -265,14 +264,12 @@ def plan_report(job: Job, history: RoundHistory, sums: Mapping[int, RoundSums]) 
     if job.plan is None:
         return None
     measured = measure_step_costs(job, history, sums)
-    relative_error = None
-    if measured is not None and measured.step_s:
-        relative_error = (job.plan.seconds - measured.step_s) / measured.step_s
+    step_s = measured.step_s if measured else None
     return PlanReport(
         predicted=plan_info(job.plan, job.rounds),
-        runner_up=None if job.runner_up is None else plan_info(job.runner_up, job.rounds),
+        runner_up=plan_info(job.runner_up, job.rounds) if job.runner_up else None,
         measured=measured,
-        error=relative_error,
+        error=(job.plan.seconds - step_s) / step_s if step_s else None,
     )
 
 
@@ -282,7 +279,7 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
     The first one or two rounds are left out as warm-up. `sums` holds the job's cumulative bytes and joules at each
     round; without it only the time is known. The joules include the nodes' idle power, as a prediction's do.
     """
-    rounds = history.rounds_after(0)
+    rounds = history.records
     if len(rounds) < 2 or job.plan is None:
         return None
     # The first evaluation loads its data during the second round.
@@ -292,28 +289,26 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
 
     def steps_between(start: int, end: int) -> int:
         extra_steps = sum(
-            local_steps_of(closed_round.record, default_steps) - default_steps
-            for closed_round in rounds
-            if start < closed_round.record.round <= end
+            local_steps_of(record, default_steps) - default_steps for record in rounds if start < record.round <= end
         )
         return default_steps * (end - start) + extra_steps
 
-    steps = steps_between(first.record.round, last.record.round)
+    steps = steps_between(first.round, last.round)
     if steps <= 0:
         return None
     sent_bytes: float | None = None
     joules: float | None = None
-    seconds = (last.record.closed_at - first.record.closed_at) / steps
+    seconds = (last.closed_at - first.closed_at) / steps
     # A round is "pending" while some nodes' reports of their usage are outstanding.
     complete_rounds = [round_number for round_number, usage in sums.items() if usage.counted != "pending"]
     if len(complete_rounds) > 1:
         start, end = sums[complete_rounds[0]], sums[complete_rounds[-1]]
         counted_steps = steps_between(complete_rounds[0], complete_rounds[-1])
         sent_bytes = (end.bytes - start.bytes) / counted_steps
-        if start.joules is not None and end.joules is not None and last.record.closed_at:
+        if start.joules is not None and end.joules is not None and last.closed_at:
             work_joules = (end.joules - start.joules) / counted_steps
             # `closed_at` is on the job's own clock, so it is also the time that the job has run.
-            idle_watts = (job.energy().idle or 0.0) / last.record.closed_at
+            idle_watts = (job.energy().idle or 0.0) / last.closed_at
             joules = work_joules + idle_watts * seconds
     return MeasuredStepCosts(step_s=seconds, steps=float(steps), step_bytes=sent_bytes, step_joules=joules)
 
@@ -328,7 +323,7 @@ def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepB
     """
     if file.fits_from_sums or (traffic := _predicted_traffic(job, file, records)) is None:
         return None
-    paper_bytes = traffic.paper_bytes / traffic.steps if traffic.paper_bytes else traffic.paper_bytes
+    paper_bytes = traffic.paper_bytes and traffic.paper_bytes / traffic.steps
     compared = {title: sent / traffic.steps for title, sent in traffic.comparison_bytes.items()}
     calculated = StepBytes(
         steps=traffic.steps,

@@ -82,9 +82,8 @@ def primary_metric_infos(entry: JobEntry) -> tuple[MetricInfo, ...]:
 def last_metric_value(history: RoundHistory, name: str) -> float | None:
     """Return the metric's last value, or None if the last LOOK_BACK_ROUNDS rounds have none."""
     for round_number in range(history.newest_round, max(-1, history.newest_round - LOOK_BACK_ROUNDS), -1):
-        closed_round = history.rounds.get(round_number)
-        if closed_round is not None and closed_round.record.numbers.get(name) is not None:
-            return closed_round.record.numbers[name]
+        if (value := history.metrics_of(round_number).get(name)) is not None:
+            return value
     return None
 
 
@@ -95,15 +94,11 @@ def best_round(entry: JobEntry, candidate_rounds: Collection[int] | None) -> int
     """
     if not (primary_metrics := primary_metrics_of(entry)):
         return None
-    records = (
-        closed_round.record
-        for closed_round in entry.history.rounds_after(0)
-        if candidate_rounds is None or closed_round.record.round in candidate_rounds
-    )
-    values = {}
-    for record in records:
-        value = record.numbers.get(primary_metrics[0].name, nan)
-        if isfinite(value):
-            values[record.round] = value
+    values = {
+        record.round: value
+        for record in entry.history.records
+        if (candidate_rounds is None or record.round in candidate_rounds)
+        and isfinite(value := record.numbers.get(primary_metrics[0].name, nan))
+    }
     best_of = max if primary_metrics[0].better == "more" else min
     return best_of(values, key=values.__getitem__, default=None)

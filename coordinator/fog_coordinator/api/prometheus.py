@@ -10,7 +10,7 @@ version of a job's placement.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -18,7 +18,7 @@ from itertools import product
 from typing import Final, get_args
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import RoundRecord
+from fog_common.grouping import grouped
 from fog_common.telemetry.inference_counters import add_request_samples
 from fog_common.telemetry.metrics import (
     ACK_BUCKET_BOUNDS,
@@ -49,7 +49,6 @@ from fog_common.wire.api.alarms import AlarmKind, Machine, MachineState
 from fog_common.wire.api.states import ENDED_STATES, JOB_STATES, NODE_STATES, PLACED_STATES
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
 from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER
-from fog_common.wire.control.messages import TaskState
 from fog_common.wire.serving.monitoring import DriftCause, MonitorState
 from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.alarms import machine_list
@@ -90,15 +89,12 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
     states = {
         node: serving_state(job, node_table.get(node)) for node in sorted(reporting_nodes.intersection(job.roster))
     }
-    served_versions = {
-        node: state.active_version for node, state in states.items() if state is not None and state.active_version
-    }
-    if served_versions or not any(map(job.involves, node_table.needing_upgrade)):  # or else it is unknown
-        add("fog_serving_answering_nodes", len(served_versions))
-    for node, version in served_versions.items():
-        add("fog_serving_version", version, node, serving.model)
-        state = states[node]
-        monitor = state.monitor if state and state.monitor else MonitorState()
+    answering = {node: state for node, state in states.items() if state and state.active_version}
+    if answering or not any(map(job.involves, node_table.needing_upgrade)):  # or else it is unknown
+        add("fog_serving_answering_nodes", len(answering))
+    for node, state in answering.items():
+        add("fog_serving_version", state.active_version, node, serving.model)
+        monitor = state.monitor or MonitorState()
         drift = monitor.drift
         if drift and (drift.feature or drift.state != "learning"):  # a window has been compared
             is_drifting = drift.state == "drifting"
@@ -142,12 +138,12 @@ def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
     that was spent before the tasks ran (PREPARE_USE) is left out.
     """
     requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
-    means: dict[tuple[str, str], float] = {}
+    means = defaultdict[tuple[str, str], float](float)
     for key, joules in entry.persisted_counters.energy_by.items():
         _, source, use = key.split("/")
         if requests >= 1 and use != PREPARE_USE:
             labels = (source, "work" if use in TRAINING_USES else "idle")
-            means[labels] = means.get(labels, 0.0) + joules / requests
+            means[labels] += joules / requests
     return means
 
 
@@ -292,23 +288,19 @@ class MetricsExporter:
             add("fog_job_round", job_status.current_round(core, job))
             add("fog_job_rounds", job.rounds)
             # `job.since` is when the job entered its current state.
-            progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
+            progress_at = max(job.since, newest_round.received_at if newest_round else 0.0)
             # Rounds that wait for their checkpoint are no stall, so progress counts as ongoing for one such interval.
             checkpoint_interval_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)
             add(
                 "fog_job_progress_timestamp_seconds",
                 core.wall_clock.unix_time(max(progress_at, min(now, progress_at + checkpoint_interval_s))),
             )
-        if newest_round is not None:
-            previous = history.rounds.get(history.newest_round - 1)
-            add(
-                "fog_job_round_seconds",
-                round_duration_s(newest_round.record, previous.record if previous is not None else None),
-            )
+        if newest_round:
+            add("fog_job_round_seconds", _round_duration_s(history, history.newest_round))
         if job.plan is not None:  # the placement's prediction of the time for one training step
             add("fog_job_predicted_step_seconds", job.plan.seconds)
             measured = plans.measure_step_costs(job, history)
-            add("fog_job_step_seconds", measured.step_s if measured is not None else None)
+            add("fog_job_step_seconds", measured.step_s if measured else None)
         for primary_metric in primary_metrics_of(entry):
             value = last_metric_value(history, primary_metric.name)
             add("fog_job_headline", value, primary_metric.name)
@@ -325,10 +317,7 @@ class MetricsExporter:
         # A plane is a route: up or down the aggregation tree, device to device, or broadcast.
         for plane in PLANES:
             for direction in DIRECTIONS:
-                if direction == "sent":
-                    count = float(getattr(persisted.sent, plane))
-                else:
-                    count = sums.get(f"received_bytes/{plane}", 0.0)
+                count = getattr(persisted.sent, plane) if direction == "sent" else sums.get(f"received_bytes/{plane}")
                 if count:
                     add("fog_job_bytes_total", count, plane, direction)
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
@@ -359,9 +348,6 @@ class MetricsExporter:
             self._add_workers(samples, job, reporting_nodes)
 
     def _add_workers(self, samples: Samples, job: Job, reporting_nodes: set[str]) -> None:
-        root: TaskState | None = None
-        root_node = ""
-        rounds: dict[tuple[str, str], int] = {}
         workers = {
             name: worker
             for name, worker in workers_of(job, self._core.node_table, job.participants() & reporting_nodes).items()
@@ -375,37 +361,25 @@ class MetricsExporter:
         states = {
             (name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since_view
         }
-        for assignment in job.assignments:
-            state = states.get((assignment.node, assignment.task))
-            if state is None:
-                continue
-            rounds[assignment.node, assignment.role] = max(
-                state.round, rounds.get((assignment.node, assignment.role), 0)
-            )
-            if assignment.task == job.root:
-                root = state
-                root_node = assignment.node
+        reported = [(each, state) for each in job.assignments if (state := states.get((each.node, each.task)))]
+        root_nodes = {each.node: state for each, state in reported if each.task == job.root}  # one, or none
         samples.setdefault("fog_task_round", []).extend(
-            ((job.id, node, role), float(round_number)) for (node, role), round_number in rounds.items()
+            ((job.id, *labels), float(max(rounds)))
+            for labels, rounds in grouped(((each.node, each.role), state.round) for each, state in reported).items()
         )
         for metric in WORKER_GAUGE_METRICS:
             name = metric.name.removeprefix("fog_job_")
-            if metric.measured == "most":  # the maximum over all workers, as opposed to the value of the root's worker
-                source_workers = list(workers.values())
-            elif root_node:
-                source_workers = [workers[root_node]]
-            else:
-                source_workers = []
-            if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
+            # "most" is the maximum over all workers, as opposed to the value of the root's worker.
+            nodes = workers if metric.measured == "most" else root_nodes
+            if values := [workers[node].gauges[name] for node in nodes if name in workers[node].gauges]:
                 add_sample(samples, metric.name, max(values), job.id)
-        if root is not None:
+        for root_node, root in root_nodes.items():
             # The keys are the compression schemes among which a job can choose automatically.
             for codec, reason in product(map(str, ALL_ROUNDS_BY_SCHEME), get_args(CodecReason)):
-                if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
-                    add_sample(samples, "fog_job_codec_nodes", nodes, job.id, codec, reason)
+                if count := workers[root_node].gauges.get(codec_gauge(codec, reason)):
+                    add_sample(samples, "fog_job_codec_nodes", count, job.id, codec, reason)
             # The tasks that the root waits for (`who`) count as stragglers once it has some of their peers' updates.
-            root_wait = root.waiting
-            awaited_tasks = set(root_wait.who) if root_wait is not None and root_wait.have else set()
+            awaited_tasks = set(root.waiting.who) if root.waiting and root.waiting.have else set()
             add_sample(samples, "fog_job_stragglers", len(awaited_tasks), job.id)
             non_root_nodes = {assignment.node for assignment in job.assignments if assignment.task != job.root}
             awaited_nodes = {assignment.node for assignment in job.assignments if assignment.task in awaited_tasks}
@@ -446,22 +420,19 @@ class MetricsExporter:
         last_timed = self._last_timed_round.get(order, 0)
         if history.newest_round <= last_timed:
             return
-        for round_number in sorted(round_number for round_number in history.rounds if round_number > last_timed):
-            previous = history.rounds.get(round_number - 1)
-            seconds = round_duration_s(
-                history.rounds[round_number].record, previous.record if previous is not None else None
-            )
-            if seconds is not None:
+        for closed_round in history.rounds_after(last_timed):
+            if (seconds := _round_duration_s(history, closed_round.record.round)) is not None:
                 self._round_buckets[bucket_index(ROUND_BUCKET_BOUNDS, seconds)] += 1.0
                 self._round_sum_s += seconds
         self._last_timed_round[order] = history.newest_round
 
 
-def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float | None:
+def _round_duration_s(history: RoundHistory, number: int) -> float | None:
     """Return a round's duration, or None if the previous round is unknown. The job's clock is 0 when round 1 begins."""
-    if previous is None:
-        return record.closed_at if record.round <= 1 else None
-    return max(0.0, record.closed_at - previous.closed_at)
+    closed_at = history.rounds[number].record.closed_at
+    if previous := history.rounds.get(number - 1):
+        return max(0.0, closed_at - previous.record.closed_at)
+    return closed_at if number <= 1 else None
 
 
 def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
@@ -475,11 +446,11 @@ def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
 def op_seconds(sums: Mapping[str, float], ops: Iterable[Op]) -> dict[str, float]:
     """Sum the counters `op_NAME_seconds` by op family. An op that is not in `ops` counts as "other"."""
     families = {op.name: op.family for op in ops}
-    seconds_by_family: dict[str, float] = {}
+    seconds_by_family = defaultdict[str, float](float)
     for name, seconds in sums.items():
         if name.startswith("op_") and name.endswith("_seconds") and name != "op_seconds":
             family = families.get(name[len("op_") : -len("_seconds")], "other")
-            seconds_by_family[family] = seconds_by_family.get(family, 0.0) + seconds
+            seconds_by_family[family] += seconds
     return seconds_by_family
 
 

@@ -49,7 +49,7 @@ def start_rollout(core: Core, now: float, user: str, request_id: str, request: S
     if not _was_started_by(job, request_id):
         serving = _require_serving_state(job)
         in_use = {serving.active.version}
-        if serving.rollout is not None and not serving.rollout.settled:
+        if serving.rollout and not serving.rollout.settled:
             in_use.add(serving.rollout.new_version)
         ref, note = core.models.choose_for_serving(request.model, in_use)
         _start_or_update(core, now, user, request_id, job, replace(request, model=ref))
@@ -67,9 +67,7 @@ def control_rollout(core: Core, now: float, user: str, request_id: str, request:
 
 def _require_serving_state(job: Job) -> ServingJobState:
     if job.serving is None or job.state in ENDED_STATES:
-        raise Refused(
-            f"{job.id} is {job.state.replace('_', ' ')} and serves no version; see `fogctl job status {job.id}`"
-        )
+        raise Refused(f"{job.id} is {job.state_words} and serves no version; see `fogctl job status {job.id}`")
     return job.serving
 
 
@@ -115,7 +113,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
     last_rollout = serving.rollout
     if version.name != serving.model:
         raise ConfigError(f"{job.id} serves {serving.model}, not {version.name}")
-    if last_rollout is not None and not last_rollout.settled:
+    if last_rollout and not last_rollout.settled:
         # FORWARD_PHASES are those of a rollout that is under way and is not being rolled back.
         fault_gate = last_rollout.fault_gate
         numbers = last_rollout.new_version, fault_gate.requested_version if fault_gate else 0
@@ -141,8 +139,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
     policy = _parse_policy(request.policy)
     if job.state != RUNNING:
         raise Refused(
-            f"{job.id} is {job.state.replace('_', ' ')}, and a rollout needs a job that runs; "
-            f"see `fogctl job status {job.id}`"
+            f"{job.id} is {job.state_words}, and a rollout needs a job that runs; see `fogctl job status {job.id}`"
         )
     if version.number != serving.active.version:
         validate_candidate(job, version, policy, core.models, core.node_table)
@@ -153,7 +150,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         if has_default_gate and _may_have_faults(core, job, serving):
             rollout.fault_gate = FaultGate()
         core.rollout_controller.start(now, job, rollout, user)
-    elif last_rollout is not None and any(transition.reason for transition in last_rollout.lagging.values()):
+    elif last_rollout and any(transition.reason for transition in last_rollout.lagging.values()):
         with core.rollout_controller.edit_rollout(
             now, job, f"{user} retries {version.ref} on the nodes that are behind"
         ):
@@ -162,9 +159,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
 
 def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
     """Where no node reports alarms, nobody can confirm a fault, and agreement stays the gate."""
-    if not job.source_names or not is_anomaly_detector(serving.active.export.signature):
-        return False
-    if not serving.entries_can_compare:
+    if not (job.source_names and is_anomaly_detector(serving.active.export.signature) and serving.entries_can_compare):
         return False
     return any(node.profile.reports_alarms for node in filter(None, map(core.node_table.get, job.roster)))
 
@@ -238,14 +233,12 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         name: node_report(job, core.node_table.get(name)) for name in (job.roster if job.state == RUNNING else ())
     }
     nodes_per_version = Counter(
-        report.state.active_version
-        for report in reports.values()
-        if report.state is not None and report.state.active_version
+        report.state.active_version for report in reports.values() if report.state and report.state.active_version
     )
     rollout = serving.rollout
     model = serving.model
     stable_version = serving.active.version
-    lagging = rollout.lagging if rollout is not None else {}
+    lagging = rollout.lagging if rollout else {}
     status = RolloutStatus(
         now=now,
         job=job.id,

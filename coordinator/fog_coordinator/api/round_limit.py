@@ -119,7 +119,7 @@ def job_limit(entry: JobEntry, node_table: NodeTable) -> RoundLimit | None:
         return None
     began_at = history.rounds[first].record.closed_at if first in history.rounds else 0.0
     round_s = (history.rounds[last].record.closed_at - began_at) / (last - first)
-    changes = (change for each in history.rounds_after(0) for change in each.record.codecs)
+    changes = (change for record in history.records for change in record.codecs)
     codecs = {job.owners.get(task, ""): change.codec for change in changes for task in change.tasks}
     return _limit(job, entry.file, _profiles(node_table, loads), loads, round_s, codecs, "measured")
 

@@ -64,11 +64,10 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
         "", TRAINING_STEP_COST * spec.flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
     )
     bytes_per_value = known_value_bytes(file.data.name) or value_bytes(file)
-    data_assignments = (assignment for assignment in job.assignments if assignment.slot >= 0)
-    for assignment in sorted(data_assignments, key=lambda assignment: assignment.slot):
+    for assignment in job.by_slot.values():
         node = node_table.get(assignment.node)
         # A node's `facts` are its measured speed and link. Without them, `effective_facts` gives defaults.
-        node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
+        node_profile = NodeProfile(assignment.node, node.facts if node else None)
         profiles.append(
             RowNodeProfile(
                 sharer=SharingNode(assignment.node, assignment.site, terms.get(assignment.node, RowTerms())),
@@ -92,12 +91,12 @@ def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovement
     reporting_records = [record for record in records if MEASURED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers]
     if not reporting_records:
         return None
-    nodes = {assignment.slot: assignment.node for assignment in job.assignments if assignment.slot >= 0}
+    tasks = job.by_slot
     flows = Counter[tuple[str, str]]()
     for record in reporting_records:
         for (sender, receiver), rows in flows_by_pair(record.numbers).items():
-            if sender in nodes and receiver in nodes and is_number_in_range(rows, 0.0):
-                flows[nodes[sender], nodes[receiver]] += int(rows)
+            if sender in tasks and receiver in tasks and is_number_in_range(rows, 0.0):
+                flows[tasks[sender].node, tasks[receiver].node] += int(rows)
     # Skip the first round with a plan, because some trainers may not have received the plan yet.
     planned_records = [
         record for record in reporting_records if PLANNED_COST_PREFIX + COST_COMPONENTS[0] in record.numbers

@@ -44,7 +44,7 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     if CLIPPED_COUNT_METRIC not in entry.history.metric_names:
         return []
     reported_counts = (
-        closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0) for closed_round in entry.history.rounds.values()
+        entry.history.metrics_of(number).get(CLIPPED_COUNT_METRIC, 0.0) for number in entry.history.rounds
     )
     counts = [count for count in reported_counts if is_number_in_range(count, 1.0)]  # 1.0 is the minimum
     if not counts:

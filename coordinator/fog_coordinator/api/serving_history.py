@@ -32,7 +32,7 @@ def serving_history(core: Core, now: float, request: ReadServingHistory) -> Serv
         for number, step in entry.activity.steps[request.span].items()
         if number > newest_number - step_count
     }
-    classes = answer_classes(job.serving.active.export.signature) if job.serving is not None else None
+    classes = answer_classes(job.serving.active.export.signature) if job.serving else None
     names: tuple[str, ...] = ()
     if classes is not None:
         names = classes.names if len(classes.names) <= MAX_SHOWN_CLASSES else _prominent_classes(steps.values())
@@ -42,7 +42,7 @@ def serving_history(core: Core, now: float, request: ReadServingHistory) -> Serv
         job=job.id,
         step_s=step_s,
         points=tuple(_point(number * step_s, steps.get(number) or Step(), names) for number in numbers),
-        answers=classes.kind if classes is not None else None,
+        answers=classes.kind if classes else None,
         classes=names,
         counting_nodes=entry.activity.counting_nodes(now - step_s * step_count),
     )

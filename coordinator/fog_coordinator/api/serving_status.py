@@ -63,9 +63,9 @@ def serving_info(core: Core, job: Job, now: float) -> ServingInfo | None:
         return None
     model, pinned_version = job.pinned_model
     sums = core.job_table[job.id].worker_counters.sums
-    active_version = job.serving.active if job.serving is not None else None
+    active_version = job.serving.active if job.serving else None
     nodes = sorted(_node_infos(core, job), key=lambda node_info: node_info.node) if job.state in PLACED_STATES else []
-    if job.serving is not None and (acceptances := job.serving.drift_acceptances):
+    if job.serving and (acceptances := job.serving.drift_acceptances):
         nodes = [_with_acceptance(node_info, acceptances.get(node_info.node), now) for node_info in nodes]
     return ServingInfo(
         model=model,
@@ -120,12 +120,12 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         f"{info.model}:{version} answers on {format_list(names, 4)}" for version, names in sorted(nodes.items())
     ]
     remarks = [
-        f"{count} node{'s' if count > 1 else ''} {state}"
+        f"{format_count(count, 'node')} {state}"
         for state, count in Counter(node_info.state for node_info in info.nodes if not node_info.version).items()
     ]
     remarks += _drift_remarks(info)
     remarks += _source_remarks(info)
-    if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
+    if job.serving and (rollout := job.serving.rollout) and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
     answers = "is known to answer" if any(node_info.state == "unknown" for node_info in info.nodes) else "answers"
     return "; ".join([*(versions[:4] or [f"no node {answers} with {info.model}:{info.version}"]), *remarks, requests])
@@ -165,8 +165,8 @@ def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
     entry = core.job_table[job.id]  # the job's record in the table, not an entry node
     node_infos = [
         _with_sources(_member_info(job, node), job, node)
-        for node in (core.node_table.get(assignment.node) for assignment in job.assignments)
-        if node is not None
+        for assignment in job.assignments
+        if (node := core.node_table.get(assignment.node))
     ]
     if entry.file.nodes.count is None or len(job.roster) < entry.file.nodes.count:
         non_members = candidates_with_refusals(
@@ -200,11 +200,11 @@ def _with_sources(info: ServingNodeInfo, job: Job, node: Node) -> ServingNodeInf
 def _with_acceptance(info: ServingNodeInfo, sent: SentAcceptance | None, now: float) -> ServingNodeInfo:
     """Add whether the node has yet to confirm an acceptance. One that has lapsed matters only during an alarm."""
     drift = info.drift
-    if sent is None or (drift is not None and drift.accepted == sent.acceptance.number):
+    if sent is None or (drift and drift.accepted == sent.acceptance.number):
         return info
     if now < sent.expires_at:
         return replace(info, drift_acceptance="pending")
-    is_in_alarm = drift is not None and drift.state == "drifting" and info.version == sent.version
+    is_in_alarm = drift and drift.state == "drifting" and info.version == sent.version
     return replace(info, drift_acceptance="lapsed") if is_in_alarm else info
 
 
@@ -218,26 +218,24 @@ def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:
 
 
 def _member_info(job: Job, node: Node) -> ServingNodeInfo:
-    if (absence := absence_refusal(node)) is not None:
+    if absence := absence_refusal(node):
         return _excluded_node_info(node.node, absence)
     worker = worker_of(job, node)
     report = serving_state(job, node)
     if worker is None:
         return ServingNodeInfo(node=node.node, state="starting", note="its worker is not started yet")
-    load_failures: list[str] = []
-    split_errors: list[str] = []
-    if report is not None:
-        load_failures = [f"version {version}: {reason}" for version, reason in report.failed_versions.items()]
-        if report.split is not None and report.split.error and not load_failures:
-            split_errors = [report.split.error]
+    failed_versions = report.failed_versions if report else {}
+    load_failures = [f"version {version}: {reason}" for version, reason in failed_versions.items()]
+    split = report.split if report else None
+    split_errors = [split.error] if split and split.error and not load_failures else []
     provider, provider_note = provider_info(report)
     notes = [*worker.problems, *load_failures, *(file.text for file in worker.fetching), *split_errors]
     assignment, split_state = job.assignment_index.on_node(node.node)[0], job.serving and job.serving.split_state
     has_stage = split_state and any(split_state.index.chains.get(assignment.task, {}).values())
-    is_loaded = report is not None and not report.loading_version and (report.loaded_versions or not has_stage)
+    is_loaded = report and not report.loading_version and (report.loaded_versions or not has_stage)
     if is_loaded and not notes and assignment.slot < 0:
         return ServingNodeInfo(node=node.node, state="helping", provider=provider, provider_note=provider_note)
-    if report is not None and report.active_version:
+    if report and report.active_version:
         if 0 < (memory := job.node_memory(node.node)).max_batch < memory.usual_batch(job.max_batch):
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
         # The node may watch its inputs for drift, and capture some of them for retraining.
@@ -250,30 +248,21 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             version=report.active_version,
             url=url,
             note=printable(note, MAX_NOTE_CHARS),
-            cut=_split_info(job, node, report),
+            cut=_split_info(job, assignment.task, report),
             drift=replace(drift, feature=printable(drift.feature, 100)) if drift else drift,
             capture=replace(capture, problem=printable(capture.problem, MAX_NOTE_CHARS)) if capture else capture,
             provider=provider,
             provider_note=provider_note,
         )
-    is_refused = worker.phase == REFUSED or _is_held_up(worker)
     has_no_chain = (
-        report is not None
-        and report.split is not None
-        and _lacks_chain(job, node)
-        and not worker.fetching
-        and not report.loading_version
+        report and split and _lacks_chain(job, assignment.task) and not worker.fetching and not report.loading_version
     )
     has_failed = (
         load_failures or has_no_chain or worker.phase == "exited" or any(file.failures >= 2 for file in worker.fetching)
     )
-    state: ServingNodeState
-    if is_refused:
+    state: ServingNodeState = "failed" if has_failed else "starting"
+    if worker.phase == REFUSED or _is_held_up(worker):
         state = "refused"
-    elif has_failed:
-        state = "failed"
-    else:
-        state = "starting"
     note = "; ".join(notes) or ("loading the model" if worker.phase == READY else "its worker is starting")
     return ServingNodeInfo(
         node=node.node,
@@ -289,7 +278,7 @@ def _is_held_up(worker: WorkerState) -> bool:
     return worker.waited_s is None or worker.waited_s >= LASTING_WAIT_S
 
 
-def _lacks_chain(job: Job, node: Node) -> bool:
+def _lacks_chain(job: Job, task: str) -> bool:
     """Whether the coordinator has found no chain for this entry node, and is not waiting for a helper either.
 
     The coordinator makes a choice for each entry node and version. Its `reason` is set if it has found no chain.
@@ -297,7 +286,6 @@ def _lacks_chain(job: Job, node: Node) -> bool:
     if job.serving is None or job.serving.split_state is None:
         return False
     split_state = job.serving.split_state
-    task = job.assignment_index.on_node(node.node)[0].task
     active_version = job.serving.active
     chain_choice = (
         split_state.entries[task].versions.get(active_version.version) if task in split_state.entries else None
@@ -310,12 +298,11 @@ def _lacks_chain(job: Job, node: Node) -> bool:
     )
 
 
-def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | None:
+def _split_info(job: Job, task: str, report: ServingState) -> ModelSplitInfo | None:
     """Describe how the model is split for requests that enter at this node, or return None if it is not split."""
     serving = job.serving
-    task = job.assignment_index.on_node(node.node)[0].task
     split = report.split
-    versions = serving.all_versions if serving is not None else ()
+    versions = serving.all_versions if serving else ()
     served = next((candidate for candidate in versions if candidate.version == report.active_version), None)
     if serving is None or serving.split_state is None or served is None or split is None:
         return None
@@ -330,15 +317,13 @@ def _split_info(job: Job, node: Node, report: ServingState) -> ModelSplitInfo | 
         chosen_chain = SegmentChain(task, served.version)  # the entry node computes all blocks itself
     chains = split_state.entry_split(task, served.version, export).chains
     active_chain = next((chain for chain in chains if chain.key in split.active_chains), None)
-    row_s, row_j, row_bytes = (
-        choice.predicted if choice is not None and choice.predicted is not None else (None, None, None)
-    )
-    is_needed = choice is not None and not split_state.fits_all_blocks(task, export)
+    row_s, row_j, row_bytes = choice.predicted if choice and choice.predicted else (None, None, None)
+    is_needed = choice and not split_state.fits_all_blocks(task, export)
     idle = set(split_state.entries[task].helpers) - set(chosen_chain.tasks) if chosen_chain and is_needed else ()
     return ModelSplitInfo(
         spares=tuple(each.node for each in job.assignment_index.without_slot if each.task in idle) or UNSET,
-        taken="" if active_chain is None else describe_chain(job, active_chain, export),
-        chosen="" if chosen_chain is None else describe_chain(job, chosen_chain, export),
+        taken=describe_chain(job, active_chain, export) if active_chain else "",
+        chosen=describe_chain(job, chosen_chain, export) if chosen_chain else "",
         settled=chosen_chain is not None and active_chain == chosen_chain and (choice is None or choice.measured),
         row_s=row_s,
         row_j=row_j,

@@ -48,31 +48,28 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     job = entry.job
     history = entry.history
     primary_metrics = primary_metrics_of(entry)
-    assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
+    assignments = job.by_slot
     rounds = _participation_by_slot(history, assignments)
-    class_names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
+    class_names = dict(enumerate(job.inputs.classes if job.inputs else ()))
     max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
     min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
     # Without primary metrics, the job file may be one that this version cannot read.
     adaptation = entry.file.adaptation if primary_metrics else None
-    steps = () if adaptation is None else adaptation.steps
-    held_out = 0 if adaptation is None else adaptation.held_out
-    last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
+    steps, held_out = (adaptation.steps, adaptation.held_out) if adaptation else ((), 0)
+    last_metrics = history.metrics_of(history.newest_round)
     slots = []
-    for slot, assignment in sorted(assignments.items()):
+    for slot, assignment in assignments.items():
         evaluated_round = history.last_evaluated_round.get(slot)
-        evaluation = None
-        if evaluated_round is not None:
-            evaluation = history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
+        evaluation = history.metrics_of(evaluated_round).get(f"{PER_SLOT_PREFIX}{slot}")
         if not is_number_in_range(evaluation, min_value, max_value):
             evaluated_round = evaluation = None
         counts = assignment.class_counts if sum(assignment.class_counts) == assignment.examples else ()
         classes = {class_names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}
-        adapted = []
-        for step_count in steps:
-            name = adapted_metric_name(step_count, slot)
-            if is_number_in_range(last_metrics.get(name), 0.0, max_value):
-                adapted.append(AdaptedEvaluation(step_count, last_metrics[name]))
+        adapted = (
+            AdaptedEvaluation(step_count, last_metrics[name])
+            for step_count in steps
+            if is_number_in_range(last_metrics.get(name := adapted_metric_name(step_count, slot)), 0.0, max_value)
+        )
         slots.append(
             SlotInfo(
                 slot=slot,
@@ -110,13 +107,12 @@ def node_evaluations(entry: JobEntry, slots: Sequence[SlotInfo]) -> NodeEvaluati
 
 def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
     names = owner_names({slot: job.roster[slot] for slot in job.personalised_models})
-    infos = []
-    for slot, model in job.personalised_models.items():
-        if isinstance(model, str):  # the reason why it is missing
-            infos.append(PersonalisedModelInfo(slot=slot, node=names[slot], lack=model))
-        else:
-            infos.append(PersonalisedModelInfo(slot=slot, node=names[slot], digest=model.digest))
-    return tuple(infos)
+    return tuple(
+        PersonalisedModelInfo(slot=slot, node=names[slot], lack=model)
+        if isinstance(model, str)  # the reason why it is missing
+        else PersonalisedModelInfo(slot=slot, node=names[slot], digest=model.digest)
+        for slot, model in job.personalised_models.items()
+    )
 
 
 def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
@@ -131,13 +127,10 @@ def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...]
 
 def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
     """Return the peer whose model the round evaluated, or UNSET unless it evaluated a single peer's model."""
-    peer_and_round = decode_single_peer(record.numbers)
-    if peer_and_round is None:
+    if (peer_and_round := decode_single_peer(record.numbers)) is None:
         return UNSET
     slot, round_number = peer_and_round
-    if slot not in nodes:
-        return UNSET
-    return EvaluatedPeer(slot=slot, node=nodes[slot], round=round_number)
+    return EvaluatedPeer(slot=slot, node=nodes[slot], round=round_number) if slot in nodes else UNSET
 
 
 def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:

@@ -8,6 +8,7 @@ data have a negative slot. The task that closes the job's rounds reports the val
 from __future__ import annotations
 
 from fog_common.errors import ConfigError
+from fog_common.grouping import grouped
 from fog_common.wire.api.jobs import SourceInfo
 from fog_common.wire.control.slots import Slots
 from fog_coordinator.api.primary_metrics import primary_metrics_of
@@ -29,7 +30,7 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
     """
     job = entry.job
     history = entry.history
-    assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
+    assignments = job.by_slot
     if not history.last_contribution_round.keys() & assignments.keys():
         return ()
     names = _view_names(entry)
@@ -38,15 +39,12 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
     total_bytes = job.traffic.payload_bytes
     sent_by_node = job.traffic.by_node
     present_slots = history.rounds[history.newest_round].record.slots  # a bitmap
-    tasks_by_node: dict[str, set[str]] = {}
-    for assignment in job.assignments:
-        tasks_by_node.setdefault(assignment.node, set()).add(assignment.task)
-    for task, node in job.replica_holders.items():
-        tasks_by_node.setdefault(node, set()).add(task)
+    placed = [(assignment.task, assignment.node) for assignment in job.assignments]
+    tasks_by_node = grouped((node, task) for task, node in (*placed, *job.replica_holders.items()))
     infos = []
-    for slot, assignment in sorted(assignments.items()):
+    for slot, assignment in assignments.items():
         measured_round = history.last_contribution_round.get(slot)
-        metrics = history.rounds[measured_round].record.numbers if measured_round is not None else {}
+        metrics = history.metrics_of(measured_round)
         added_value = metrics.get(f"{ADDED_VALUE_PREFIX}{slot}")
         share = metrics.get(f"{SHARE_PREFIX}{slot}")
         received_bytes = entry.worker_counters.received_bytes(assignment.node)
@@ -59,7 +57,7 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
                 adds=added_value if is_number_in_range(added_value, -max_value, max_value) else None,
                 share=share if is_number_in_range(share, 0.0, 1.0) else None,
                 bytes_ratio=min(1.0, transferred_bytes / total_bytes) if total_bytes else None,
-                serves=tuple(sorted(tasks_by_node[assignment.node] - {assignment.task})),
+                serves=tuple(sorted({*tasks_by_node[assignment.node]} - {assignment.task})),
                 present=Slots.in_bits(slot, present_slots) if present_slots else None,
             )
         )

@@ -7,7 +7,7 @@ cloud.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from fog_coordinator.placement import node_selection, tree
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile, Nodes, Topology
 
@@ -91,43 +90,35 @@ def fleet_tree(core: Core) -> list[TreeEntry]:
         return []
     plan = tree.plan_tree(Topology(), data_nodes, nodes_by_name, nodes_by_name.keys(), root.node)
     # `head.parent` and the items of `plan.parents`, one for each data node, are indices into `plan.heads`, or ROOT.
-    entries = [_tree_entry("root", None, "root", root.node, nodes_by_name)]
+    entries = [_tree_entry(core, "root", None, "root", root.node)]
     head_names = [f"cluster-{number}" for number in range(1, len(plan.heads) + 1)]
+    parent_names = {tree.ROOT: "root", **dict(enumerate(head_names))}
     for name, head in zip(head_names, plan.heads, strict=True):
-        parent = head_names[head.parent] if head.parent != tree.ROOT else "root"
-        entries.append(_tree_entry(name, parent, "aggregator", head.node, nodes_by_name))
+        entries.append(_tree_entry(core, name, parent_names[head.parent], "aggregator", head.node))
     for name, head_index in zip(data_nodes, plan.parents, strict=True):
-        parent = head_names[head_index] if head_index != tree.ROOT else "root"
-        entries.append(_tree_entry(name, parent, "data", name, nodes_by_name))
+        entries.append(_tree_entry(core, name, parent_names[head_index], "data", name))
     listed_nodes = {entry.node for entry in entries}
-    entries += [
-        _tree_entry(name, "root", "", name, nodes_by_name) for name in sorted(nodes_by_name.keys() - listed_nodes)
-    ]
+    entries += [_tree_entry(core, name, "root", "", name) for name in sorted(nodes_by_name.keys() - listed_nodes)]
     return _depth_first_order(entries)
 
 
 def assignment_tree(core: Core, assignments: list[Assignment]) -> list[TreeEntry]:
-    nodes_by_name = {node.node: node for node in core.node_table}
-    tasks = {assignment.task for assignment in assignments}
-    entries = []
-    for assignment in assignments:
-        entry = _tree_entry(
-            assignment.task,
-            assignment.parent if assignment.parent in tasks else None,
-            assignment.role,
-            assignment.node,
-            nodes_by_name,
+    tasks = {task.task for task in assignments}
+    entries = [
+        replace(
+            _tree_entry(core, task.task, task.parent if task.parent in tasks else None, task.role, task.node),
+            site=task.site,
+            tier=task.tier,
+            slot=task.slot,
+            live=task.incarnation > 0,
         )
-        entries.append(
-            replace(
-                entry, site=assignment.site, tier=assignment.tier, slot=assignment.slot, live=assignment.incarnation > 0
-            )
-        )
+        for task in assignments
+    ]
     return _depth_first_order(entries)
 
 
-def _tree_entry(id: str, parent: str | None, role: str, node: str, nodes_by_name: Mapping[str, Node]) -> TreeEntry:
-    entry = nodes_by_name.get(node)
+def _tree_entry(core: Core, id: str, parent: str | None, role: str, node: str) -> TreeEntry:
+    entry = core.node_table.get(node)
     site, tier = (entry.profile.site, entry.profile.tier) if entry else ("", "")
     return TreeEntry(
         id=id, parent=parent, role=role, node=node, site=site, tier=tier, state=entry.state if entry else UNKNOWN

@@ -96,19 +96,13 @@ def usage_by_round(core: Core, job: Job) -> dict[int, RoundSums]:
         sent = total_bytes if is_final_round else min(total_bytes, max(bytes_before, round(attributed_bytes)))
         energy_fraction = 1.0 if is_final_round else min(1.0, attributed_j / (entry.usage.joules or 1.0))
         joules = max(joules_before, (total_j or 0.0) * energy_fraction)
-        completeness: UsageCompleteness
-        if round_number > last_complete_round:
-            completeness = "pending"
-        elif shared_spans:
-            completeness = "spread"
-        else:
-            completeness = "exact"
+        completeness: UsageCompleteness = "spread" if shared_spans else "exact"
         sums[round_number] = RoundSums(
             bytes=sent,
             joules=None if total_j is None else joules,
             round_bytes=sent - bytes_before,
             round_joules=None if total_j is None else joules - joules_before,
-            counted=completeness,
+            counted="pending" if round_number > last_complete_round else completeness,
         )
         bytes_before, joules_before = sent, joules
     return sums

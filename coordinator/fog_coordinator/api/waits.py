@@ -87,18 +87,18 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
         return [JobWait(f"waiting for nodes: {job.reason}", since=job.since)]
     if job.state == QUEUED:
         return [JobWait(f"queued{' to deliver its model' if job.stop_reason else ''}: {job.reason}", since=job.since)]
-    if job.serves:  # it waits for none of its nodes; api.serving_status reports on each
-        return list(_oversized_table_waits(core, job))
-    if job.state == PREPARING:
-        return [*_oversized_table_waits(core, job), *_preflight_waits(core, now, job)]
     waits = list(_oversized_table_waits(core, job))
+    if job.serves:  # it waits for none of its nodes; api.serving_status reports on each
+        return waits
+    if job.state == PREPARING:
+        return waits + _preflight_waits(core, now, job)
     root_report, root_node = root_state(core, job) or (None, None)
-    root_finished = root_report is not None and root_report.finished
+    root_finished = root_report and root_report.finished
     if job.stop_reason and not root_finished:  # the root was asked to finish early
         assignment = job.assignment_of(job.root)
-        nodes = (assignment.node,) if assignment is not None else ()
+        nodes = (assignment.node,) if assignment else ()
         waits.append(JobWait(f"{job.stop_reason}; waiting for the model from {format_list(nodes)}", nodes, now))
-    if root_report is not None and root_node is not None:
+    if root_report and root_node:
         if root_finished:
             text = f"the result is on its way from {root_node.node}"
             waits.append(JobWait(text, (root_node.node,), root_node.silent_since))
@@ -143,10 +143,7 @@ def _preflight_waits(core: Core, now: float, job: Job) -> list[JobWait]:
             JobWait(f"waiting for {format_list(nodes)}: {group.text}", nodes, min(since[name] for name in nodes))
         )
     if not pending:
-        if problems:
-            text = "; ".join(problems)
-        else:
-            text = f"preflight done, {'training' if job.rounds else 'the job'} is about to begin"
+        text = "; ".join(problems) or f"preflight done, {'training' if job.rounds else 'the job'} is about to begin"
         waits.append(JobWait(text, since=now))
     return waits
 
@@ -167,10 +164,8 @@ def _task_waits(core: Core, now: float, job: Job) -> Iterator[JobWait]:
         node = core.node_table.get(assignment.node)
         if assignment.task in grouped_waits:
             yield grouped_waits[assignment.task]
-        elif assignment.task not in coordinator_waits and node is not None:
-            reported_wait = _self_reported_wait(job, assignment, node)
-            if reported_wait is not None:
-                yield reported_wait
+        elif node and assignment.task not in coordinator_waits and (wait := _self_reported_wait(job, assignment, node)):
+            yield wait
 
 
 def _group_by_reason(wait_by_task: dict[str, JobWait]) -> dict[str, JobWait]:
@@ -209,7 +204,7 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
     task = assignment.task
     name = assignment.node
     node = core.node_table.get(name)
-    if node is not None and node.leaving:
+    if node and node.leaving:
         if not assignment.movable:
             text = f"{task} finishes its round on {name}, which is draining, and leaves in"
             return JobWait(text, (name,), node.leaving_since, drain_deadline(node, core.rules))
@@ -223,7 +218,7 @@ def _live_task_wait(core: Core, job: Job, assignment: Assignment, busy_nodes: Ma
             (name,),
             since,
         )
-    if node is not None and assignment.gone_since is not None:
+    if node and assignment.gone_since is not None:
         until = None if job.lockstep else grace_deadline(job, assignment, node, assignment.gone_since, core.rules)
         return JobWait(_gone_text(job, task, node), (name,), assignment.gone_since, until)
     if node is None or node.awaits_heartbeat:
@@ -325,18 +320,18 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
     """
     absence = absence_refusal(node)
     worker = worker_of(job, node)
-    if wait_reason == "absent" and absence is not None:
+    if wait_reason == "absent" and absence:
         return absence.text
     if wait_reason == "unheard":
         return NOT_SEEN_YET.text
     # Checking for a task with data ("slot") and no role finds a node that is excluded or lacks a valid certificate.
-    if job.sealed and node is not None and (refusal := permission_refusal(node, "", "slot", job)) is not None:
+    if job.sealed and node and (refusal := permission_refusal(node, "", "slot", job)):
         return refusal.text
     if wait_reason == "start" or worker is None:
         return "its worker is not started yet"
-    if wait_reason == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):
+    if wait_reason == "anew" or (node and job.is_stale(node.node, worker.incarnation)):
         return "its worker is restarting"
-    if node is not None and (problem := late_worker_problem(job, node, worker)):
+    if node and (problem := late_worker_problem(job, node, worker)):
         return problem
     problems_suffix = f": {'; '.join(worker.problems)}" if worker.problems else ""
     return f"worker {worker.phase}{problems_suffix}"
@@ -348,13 +343,9 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
 def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
     """Return the root task's reported state and its node, or None unless it is live there."""
     assignment = job.assignment_of(job.root)
-    if assignment is None or not assignment.incarnation:
-        return None
-    node = core.node_table.get(assignment.node)
-    if node is None:
-        return None
-    state = task_state(job, assignment, node)
-    return None if state is None else (state, node)
+    if assignment and assignment.incarnation and (node := core.node_table.get(assignment.node)):
+        return (state, node) if (state := task_state(job, assignment, node)) else None
+    return None
 
 
 def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
@@ -366,11 +357,7 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
     waiting = state.waiting
     assert waiting is not None
 
-    def node_of(task: str) -> str:
-        assignment = job.assignment_of(task)
-        return assignment.node if assignment is not None else task
-
-    nodes = tuple(dict.fromkeys(map(node_of, waiting.who)))
+    nodes = tuple(dict.fromkeys(each.node if (each := job.assignment_of(task)) else task for task in waiting.who))
     text = f"{waiting.have} of {waiting.need} {waiting.what}" if waiting.need else waiting.what
     if nodes:
         text += f", waiting for {format_list(nodes)}"
@@ -378,7 +365,7 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
         text += f", {waiting.then} in"
     worker = worker_of(job, node)
     # The task made its report at `state.now` on the job's clock, which was `age_s` before the last heartbeat.
-    clock_offset = node.last_heartbeat_at - (worker.age_s if worker is not None else 0.0) - state.now
+    clock_offset = node.last_heartbeat_at - (worker.age_s if worker else 0.0) - state.now
     return JobWait(
         text,
         nodes,
@@ -391,8 +378,6 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
 
 def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait | None:
     """Return what a live task waits for, which is its checkpoint from another node or whatever it reports itself."""
-    if not assignment.incarnation:
-        return None
     state = task_state(job, assignment, node)
     if state is None and assignment.checkpoint_source and not assignment.checkpoint_fetched:
         return JobWait(
@@ -425,10 +410,10 @@ def _oversized_table_waits(core: Core, job: Job) -> Iterator[JobWait]:
     nodes_by_reason = grouped(
         (node.unsent_reason, name)
         for name in sorted(job.participants())
-        if (node := core.node_table.get(name)) is not None and node.unsent_reason
+        if (node := core.node_table.get(name)) and node.unsent_reason
     )
     for reason, names in nodes_by_reason.items():
-        yield JobWait(f"{format_list(tuple(names))} cannot be sent its tasks: {reason}", tuple(names), job.since)
+        yield JobWait(f"{format_list(names)} cannot be sent its tasks: {reason}", tuple(names), job.since)
 
 
 def _disk_waits(core: Core, job: Job) -> Iterator[JobWait]:
@@ -437,13 +422,7 @@ def _disk_waits(core: Core, job: Job) -> Iterator[JobWait]:
     for name in sorted(job.participants()):
         node = core.node_table.get(name)
         worker = worker_of(job, node)
-        if (
-            node is not None
-            and node.online
-            and worker is not None
-            and worker.phase == READY
-            and worker.waited_s is not None
-        ):
+        if node and node.online and worker and worker.phase == READY and worker.waited_s is not None:
             since = node.last_heartbeat_at - worker.waited_s
             until = None if worker.retry_s is None else node.last_heartbeat_at + worker.retry_s
             text = "; ".join(worker.problems)

@@ -11,7 +11,7 @@ from fog_common.wire.api.requests import ListAlarms
 from fog_common.wire.text import duration_words
 from fog_coordinator.alarms.consent import raises_alarms
 from fog_coordinator.api.alarms import list_alarms, list_machines
-from fog_coordinator.attention.wording import capitalised, names, sentence
+from fog_coordinator.attention.wording import NextStep, capitalised, item, names
 from fog_coordinator.core import Core
 from fog_coordinator.watching.status import refit_problems, watch_problems
 
@@ -36,29 +36,19 @@ def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
     yield from (_alarm_item(core, alarm) for alarm in listed.alarms)
     if hidden := listed.total - len(listed.alarms):
         text = f"{hidden} more {'alarm is' if hidden == 1 else 'alarms are'} open."
-        yield AttentionItem(
-            kind="alarm", severity="problem", text=text, next_step="List them.", command="fogctl alarms"
-        )
+        yield item("alarm", "problem", text, NextStep("List them.", "fogctl alarms"))
     for address, count, problem in core.alarms.notifier.failures():
-        yield AttentionItem(
-            kind="notification",
-            severity="problem",
-            text=sentence(f"Messages do not reach address {address}, with {count} waiting: {problem}"),
-            next_step="Check the service, and `notify` in the coordinator's configuration.",
-            command="fogctl alarms test",
-        )
+        step = NextStep("Check the service, and `notify` in the coordinator's configuration.", "fogctl alarms test")
+        text = f"Messages do not reach address {address}, with {count} waiting: {problem}"
+        yield item("notification", "problem", text, step)
     yield from _watch_items(core)
     machines = list_machines(core, now)
     yield from _machine_items(core, machines.machines)
     for silence in machines.silences[:MAX_SILENCES]:
         subject = silence.machine or f"the site {silence.site}"
         text = f"{silence.user} has silenced {subject} for another {duration_words(silence.until - machines.now)}"
-        yield AttentionItem(
-            kind="silence",
-            severity="waiting",
-            text=sentence(f"{text}: {silence.note}" if silence.note else text),
-            next_step="It ends by itself, or with `fogctl alarms silence --end`.",
-        )
+        step = NextStep("It ends by itself, or with `fogctl alarms silence --end`.")
+        yield item("silence", "waiting", f"{text}: {silence.note}" if silence.note else text, step)
 
 
 def _watch_items(core: Core) -> Iterator[AttentionItem]:
@@ -68,16 +58,13 @@ def _watch_items(core: Core) -> Iterator[AttentionItem]:
     )
     for model in sorted({*watches, *served}):
         watch = watches.get(model)
-        is_stopped = watch is not None and watch.stopped_at is not None
+        is_stopped = watch and watch.stopped_at is not None
+        step = NextStep(
+            "Mend that, and start the watch again." if is_stopped else "It goes on once that is mended.",
+            "fogctl watch" if watch else "",
+        )
         for text in watch_problems(core, watch) if watch else refit_problems(core, model):
-            yield AttentionItem(
-                kind="watch",
-                severity="warning",
-                text=sentence(f"For {model}, {text}"),
-                next_step="Mend that, and start the watch again." if is_stopped else "It goes on once that is mended.",
-                command="fogctl watch" if watch else "",
-                model=model,
-            )
+            yield item("watch", "warning", f"For {model}, {text}", step, model=model)
 
 
 def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
@@ -91,15 +78,17 @@ def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
     place = alarm.machine if alarm.machine.startswith(alarm.node) else f"{alarm.machine} on {alarm.node}"
     needs_verdict = alarm.kind in ("anomaly", "class")
     next_step = "look at it, and close it with a verdict" if needs_verdict else "it ends once that is mended"
-    return AttentionItem(
-        kind="alarm",
-        severity="warning" if alarm.provisional or alarm.verdict else "problem",
-        text=sentence("; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks)))),
-        next_step=capitalised(alarm.effect_text if alarm.provisional or alarm.verdict else next_step),
-        command=f"fogctl alarms show {alarm.number}",
-        model=alarm.model,
+    has_effect_text = alarm.provisional or alarm.verdict
+    return item(
+        "alarm",
+        "warning" if has_effect_text else "problem",
+        "; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks))),
+        NextStep(
+            capitalised(alarm.effect_text if has_effect_text else next_step), f"fogctl alarms show {alarm.number}"
+        ),
         nodes=(alarm.node,) if alarm.node else (),
         since=alarm.started_at - core.wall_clock.offset_s,
+        model=alarm.model,
     )
 
 
@@ -110,7 +99,7 @@ def _machine_items(core: Core, machines: Sequence[Machine]) -> Iterator[Attentio
     groups: dict[tuple[str, str], list[Machine]] = {}
     for machine in machines:
         node = core.node_table.get(machine.node)
-        is_offline = machine.state == "unknown" and node is not None and node.state == "offline"
+        is_offline = machine.state == "unknown" and node and node.state == "offline"
         has_alarm = (machine.machine, machine.model, machine.state in ("alarm", "unsettled")) in reported
         if (
             machine.state in _STATES
@@ -123,15 +112,11 @@ def _machine_items(core: Core, machines: Sequence[Machine]) -> Iterator[Attentio
         first = group[0]
         are_alike = len(group) == 1 or (state == "learning" and len({each.reason for each in group}) == 1)
         reason = first.reason if are_alike or not first.reason else f"for {first.machine}, {first.reason}"
-        yield AttentionItem(
-            kind="machine",
-            severity=severity,
-            text=sentence(f"{finding}: {names([each.machine for each in group])}{f' ({reason})' if reason else ''}"),
-            next_step="If a machine is gone for good, `fogctl alarms forget` says so."
-            if state == "unwatched"
-            else "See the state of each machine.",
-            command="fogctl alarms machines",
-            model=first.model,
-            job=job,
-            nodes=tuple(dict.fromkeys(each.node for each in group)),
+        text = f"{finding}: {names([each.machine for each in group])}{f' ({reason})' if reason else ''}"
+        remedy = "See the state of each machine."
+        if state == "unwatched":
+            remedy = "If a machine is gone for good, `fogctl alarms forget` says so."
+        step = NextStep(remedy, "fogctl alarms machines")
+        yield item(
+            "machine", severity, text, step, dict.fromkeys(each.node for each in group), model=first.model, job=job
         )

@@ -17,7 +17,7 @@ from fog_coordinator.api.nodes import clock_skew_s, node_problems
 from fog_coordinator.attention.alarms import alarm_items
 from fog_coordinator.attention.certificates import certificate_items
 from fog_coordinator.attention.models import ServedModel
-from fog_coordinator.attention.wording import NextStep, capitalised, names, sentence
+from fog_coordinator.attention.wording import NextStep, capitalised, item, names
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import AWAITS_ADMISSION, Node
@@ -33,6 +33,7 @@ PREPARATION_GRACE_S: Final = 900.0
 MIN_OUTAGES: Final = 3
 """A link struggles if it has broken this often within an hour."""
 SLOW_ROUND_TRIP_S: Final = 3.0
+_MEND_COORDINATOR: Final = NextStep("Mend it on the coordinator's machine, then check again.", "fogctl doctor")
 
 
 def read_attention(core: Core, now: float) -> AttentionList:
@@ -45,31 +46,13 @@ def read_attention(core: Core, now: float) -> AttentionList:
     items += [*_lost_disk_items(core, now), *certificate_items(core, now)]
     items += _ca_items(core, now)
     items += [*_failed_job_items(core, now), *_waiting_job_items(core, now)]
-    items.sort(key=lambda item: get_args(Severity).index(item.severity))
+    items.sort(key=lambda each: get_args(Severity).index(each.severity))
     return AttentionList(now=now, items=tuple(items[:MAX_ITEMS]))
 
 
-def _item(
-    kind: str,
-    severity: Severity,
-    text: str,
-    step: NextStep,
-    *,
-    nodes: tuple[str, ...] = (),
-    job: Job | None = None,
-    since: float | None = None,
-) -> AttentionItem:
-    return AttentionItem(
-        kind=kind,
-        severity=severity,
-        text=sentence(text),
-        next_step=step.text,
-        command=step.command,
-        model=job.pinned_model[0] if job is not None and job.serves and job.pinned_model else "",
-        job=job.id if job is not None else "",
-        nodes=nodes,
-        since=since or None,
-    )
+def _job_item(kind: str, severity: Severity, text: str, step: NextStep, job: Job, since: float | None) -> AttentionItem:
+    model = job.pinned_model[0] if job.serves and job.pinned_model else ""
+    return item(kind, severity, text, step, since=since or None, model=model, job=job.id)
 
 
 def _coordinator_items(core: Core) -> Iterator[AttentionItem]:
@@ -79,9 +62,8 @@ def _coordinator_items(core: Core) -> Iterator[AttentionItem]:
         problems.append(f"the broker refuses the coordinator the subscription {', '.join(core.denied_subscriptions)}")
     warnings = [*core.unreadable_rows, *core.files.damage_reports(), *core.models.problems()]
     warnings += core.journal_warnings()
-    step = NextStep("Mend it on the coordinator's machine, then check again.", "fogctl doctor")
-    yield from (_item("coordinator", "problem", capitalised(text), step) for text in problems)
-    yield from (_item("coordinator", "warning", capitalised(text), step) for text in warnings)
+    yield from (item("coordinator", "problem", capitalised(text), _MEND_COORDINATOR) for text in problems)
+    yield from (item("coordinator", "warning", capitalised(text), _MEND_COORDINATOR) for text in warnings)
 
 
 def _ca_items(core: Core, now: float) -> Iterator[AttentionItem]:
@@ -91,13 +73,13 @@ def _ca_items(core: Core, now: float) -> Iterator[AttentionItem]:
     status = core.ca_change.status(now)
     if not status.waiting:
         step = NextStep("Finish it on the server with `sudo fogctl ca finish`.", "fogctl ca status")
-        yield _item("ca", "waiting", "The CA is being replaced, and all nodes and operators have moved", step)
+        yield item("ca", "waiting", "The CA is being replaced, and all nodes and operators have moved", step)
         return
     waiting = [member.name for member in status.waiting]
     text = f"The CA is being replaced, and {names(waiting)} {'has' if len(waiting) == 1 else 'have'} not moved"
     nodes = tuple(member.name for member in status.waiting if member.kind == "node")
     step = NextStep("See what each of them needs.", "fogctl ca status")
-    yield _item("ca", "warning" if status.problems else "waiting", text, step, nodes=nodes)
+    yield item("ca", "warning" if status.problems else "waiting", text, step, nodes=nodes)
 
 
 def _offline_items(core: Core) -> Iterator[AttentionItem]:
@@ -118,7 +100,7 @@ def _offline_items(core: Core) -> Iterator[AttentionItem]:
             f"fogctl node show {nodes[0]}" if len(nodes) == 1 else "fogctl node list",
         )
         severity: Severity = "warning" if serving_nodes.isdisjoint(nodes) else "problem"
-        yield _item("offline", severity, text, step, nodes=nodes, since=min(node.since for node in group))
+        yield item("offline", severity, text, step, nodes=nodes, since=min(node.since for node in group) or None)
 
 
 def _recording_items(core: Core) -> Iterator[AttentionItem]:
@@ -133,7 +115,7 @@ def _recording_items(core: Core) -> Iterator[AttentionItem]:
             f"See why, and mend the source. Then run `fogctl data rm {name}`, and record again.",
             f"fogctl data recordings {name}",
         )
-        yield _item("recording", "warning", text, step, nodes=tuple(nodes))
+        yield item("recording", "warning", text, step, nodes=nodes)
 
 
 def _lost_disk_items(core: Core, now: float) -> Iterator[AttentionItem]:
@@ -142,7 +124,7 @@ def _lost_disk_items(core: Core, now: float) -> Iterator[AttentionItem]:
             text = f"Gone with the old disk of {disk.node}: {'; '.join(contents)}"
             left = duration_words(disk.lost_at + SHOWN_S - now)
             step = NextStep(f"The models keep what they have learned. This note ends in {left}.", "fogctl docs enrol")
-            yield _item("disk", "warning", text, step, nodes=(disk.node,), since=disk.lost_at)
+            yield item("disk", "warning", text, step, nodes=(disk.node,), since=disk.lost_at or None)
 
 
 def _link_items(core: Core, now: float) -> Iterator[AttentionItem]:
@@ -151,7 +133,7 @@ def _link_items(core: Core, now: float) -> Iterator[AttentionItem]:
     )
     for (finding, remedy), nodes in nodes_by_trouble.items():
         step = NextStep(remedy, f"fogctl node show {nodes[0]}")
-        yield _item("link", "warning", f"The link of {names(nodes)} {finding}", step, nodes=tuple(nodes))
+        yield item("link", "warning", f"The link of {names(nodes)} {finding}", step, nodes=nodes)
 
 
 def _link_trouble(now: float, node: Node) -> tuple[str, str] | None:
@@ -182,8 +164,10 @@ def _node_items(core: Core, now: float) -> Iterator[AttentionItem]:
             step = NextStep("Check the list of such nodes, and admit them all at once.", "fogctl node admit")
         elif any(node.upgrade_advice == group.text for node in filter(None, map(core.node_table.get, nodes))):
             step = NextStep("Until then it gets no new work, and keeps its alarms.", "fogctl docs upgrade")
-        yield _item("node", "warning", f"{names(nodes)}: {group.text}", step, nodes=nodes)
-    yield from (_item("coordinator", "warning", capitalised(text), step) for text in core.broker_users.problems(now))
+        yield item("node", "warning", f"{names(nodes)}: {group.text}", step, nodes=nodes)
+    yield from (
+        item("coordinator", "warning", capitalised(text), _MEND_COORDINATOR) for text in core.broker_users.problems(now)
+    )
 
 
 def _failed_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
@@ -201,7 +185,7 @@ def _failed_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
             f"fogctl job status {job.id}",
         )
         text = f"The job {job.id} has failed{likewise}: {job.reason}"
-        yield _item("job", "warning", text, step, job=job, since=job.ended_at)
+        yield _job_item("job", "warning", text, step, job, job.ended_at)
 
 
 def _waiting_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
@@ -212,7 +196,7 @@ def _waiting_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
         if job.serves and job.state == PAUSED:
             step = NextStep("Resume it when the nodes should answer again.", f"fogctl job resume {job.id}")
             text = f"The job {job.id} is paused, so its model gives no answers"
-            yield _item("job", "waiting", text, step, job=job, since=job.since)
+            yield _job_item("job", "waiting", text, step, job, job.since)
         elif job.state == WAITING and waited_s >= WAIT_GRACE_S:
             jobs_by_cause.setdefault(job.id if job.serves else job.reason, []).append(job)
         elif job.serves and job.state == PREPARING and waited_s >= WAIT_GRACE_S:
@@ -221,7 +205,7 @@ def _waiting_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
             if not is_starting or waited_s >= PREPARATION_GRACE_S:
                 step = NextStep("See what keeps each node from answering.", f"fogctl job status {job.id}")
                 text = f"The job {job.id} has not begun to serve: {summary.line}"
-                yield _item("serving", "problem", text, step, job=job, since=job.since)
+                yield _job_item("serving", "problem", text, step, job, job.since)
     for job, *others in jobs_by_cause.values():
         likewise = f" (and so does {format_list([other.id for other in others], 3)})" if others else ""
         step = NextStep(
@@ -229,4 +213,4 @@ def _waiting_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
             f"fogctl job status {job.id}",
         )
         text = f"The job {job.id} waits for nodes{likewise}: {job.reason}"
-        yield _item("job", "problem" if job.serves else "waiting", text, step, job=job, since=job.since)
+        yield _job_item("job", "problem" if job.serves else "waiting", text, step, job, job.since)

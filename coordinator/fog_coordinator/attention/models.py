@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from fog_common.grouping import grouped
-from fog_common.wire.api.attention import AttentionItem, Severity
+from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.label_advice import example_noun, format_more_examples, labelling_setup
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.serving import ServingInfo
@@ -14,7 +15,7 @@ from fog_common.wire.serving.monitoring import CaptureState
 from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, is_healthy, state_text
 from fog_common.wire.text import printable
 from fog_coordinator.api.serving_status import serving_info
-from fog_coordinator.attention.wording import NextStep, capitalised, names, percent, sentence
+from fog_coordinator.attention.wording import NextStep, capitalised, item, names, percent
 from fog_coordinator.core import Core
 from fog_coordinator.registry.report_text import wilson_interval
 from fog_coordinator.retraining.labels import MIN_SCORED_LABELS, FleetLabels, labels_for_next_cycle
@@ -91,14 +92,14 @@ def _shortfall(
     if score.labelled < min_labels:
         return None
     _, at_best = wilson_interval(score.accuracy, score.labelled, z)
-    reported = version.metrics.get("accuracy") if version is not None else None
-    if version is not None and reported is not None:
+    reported = version.metrics.get("accuracy") if version else None
+    if version and reported is not None:
         # A result on few test examples may have been luck, too.
         at_least = version.report.interval[0] if version.report and version.report.interval else reported
         if score.accuracy <= reported - MIN_DROP and at_best < min(at_least, reported - MIN_DROP / 2):
             return f"against {percent(reported)} in its test"
     trivial = 1 / class_count if class_count else 0.0
-    if version is not None and version.baseline and version.baseline.metric == "accuracy":
+    if version and version.baseline and version.baseline.metric == "accuracy":
         trivial = version.baseline.predictions[0].value
     # The margins shrink with the room above the baseline, which is small where one class is nearly everything.
     room = 1 - trivial
@@ -123,8 +124,10 @@ class ServedModel:
         self._noun = example_noun(self._signature)
         self._labels = FleetLabels.from_reports(job, core.node_table)
         loop = core.loops.by_model.get(info.model)
-        self._loop = loop if loop is not None and not loop.stopped else None
-        self._see_status = NextStep("See the state of each node.", f"fogctl job status {job.id}")
+        self._loop = loop if loop and not loop.stopped else None
+        self._item = partial(item, model=info.model, job=job.id)
+        self._version = core.models.get(info.model, info.version)
+        self._status_command = f"fogctl job status {job.id}"
 
     def items(self) -> Iterator[AttentionItem]:
         yield from self._failed_nodes()
@@ -135,27 +138,6 @@ class ServedModel:
         if self._serving.rollout is not None:
             yield from self._rollout(self._serving.rollout)
         yield from self._stuck_loop()
-
-    def _item(
-        self,
-        kind: str,
-        severity: Severity,
-        text: str,
-        step: NextStep,
-        nodes: tuple[str, ...] = (),
-        since: float | None = None,
-    ) -> AttentionItem:
-        return AttentionItem(
-            kind=kind,
-            severity=severity,
-            text=sentence(text),
-            next_step=step.text,
-            command=step.command,
-            model=self._model,
-            job=self._job.id,
-            nodes=nodes,
-            since=since,
-        )
 
     def _failed_nodes(self) -> Iterator[AttentionItem]:
         """Yield the members that cannot answer. Other nodes that the job selects may well lack its camera."""
@@ -180,8 +162,7 @@ class ServedModel:
             yield self._item("serving", "warning", text, step, nodes)
 
     def _low_accuracy(self) -> Iterator[AttentionItem]:
-        version = self._core.models.get(self._model, self._info.version)
-        low = find_low_accuracy(version, len(self._signature.classes), self._labels.captures)
+        low = find_low_accuracy(self._version, len(self._signature.classes), self._labels.captures)
         if low is None:
             return
         text = (
@@ -193,11 +174,11 @@ class ServedModel:
     def _step_to_better_version(self) -> NextStep:
         model = self._model
         rollout = self._serving.rollout
-        if rollout is not None and rollout.awaits_promotion:
+        if rollout and rollout.awaits_promotion:
             return self._promotion_step(rollout)
-        if rollout is not None and rollout.awaits_labels:
+        if rollout and rollout.awaits_labels:
             return self._labelling_step(f"Label {format_more_examples(rollout.labels_needed, self._noun)}")
-        if self._loop is None and self._can_retrain():
+        if self._loop is None and self._version and self._version.job:
             return NextStep("Retrain it on the labels.", f"fogctl loop start {model}")
         if self._loop is None:
             return NextStep("Train a new version on data like today's.", f"fogctl model show {model}")
@@ -205,10 +186,6 @@ class ServedModel:
             more = format_more_examples(needed, self._noun)
             return self._labelling_step(f"To retrain it, label {more}{self._labels.copies_remark}")
         return NextStep("Its loop has the labels for a new version. See how far it is.", f"fogctl loop status {model}")
-
-    def _can_retrain(self) -> bool:
-        version = self._core.models.get(self._model, self._info.version)
-        return version is not None and bool(version.job)
 
     def _labelling_step(self, order: str, afterwards: str = "") -> NextStep:
         """Return the step that carries out an order to label, or else what the nodes lack for that."""
@@ -252,7 +229,7 @@ class ServedModel:
     def _drift_step(self) -> NextStep:
         accept = f"fogctl drift {self._model} --accept"
         rollout = self._serving.rollout
-        if rollout is not None and rollout.awaits_promotion:
+        if rollout and rollout.awaits_promotion:
             return self._promotion_step(rollout)
         if labelling_problem(self._signature):
             return NextStep("Look at what has changed there. If it is normal, say so.", accept)
@@ -267,19 +244,19 @@ class ServedModel:
             for source in server.sources:
                 if not is_healthy(source) and not (is_starting and source.state == "connecting"):
                     dead.append((server.node, f"{source.name} {state_text(source)}"))
-                is_connecting = is_starting and source.events is not None and not source.events.problem
-                if source.events is not None and not is_connecting and (problem := delivery_problem(source.events)):
+                is_connecting = is_starting and source.events and not source.events.problem
+                if source.events and not is_connecting and (problem := delivery_problem(source.events)):
                     undelivered.setdefault(problem.remedy, []).append((server.node, f"{source.name} {problem.text}"))
         for group in group_similar(dead):
             nodes = tuple(group.nodes)
-            step = NextStep(f"Check its power and cable. {CHECK_SOURCE}.", self._see_status.command)
+            step = NextStep(f"Check its power and cable. {CHECK_SOURCE}.", self._status_command)
             yield self._item("source", "problem", f"On {names(nodes)}, the source {group.text}", step, nodes)
         for remedy, texts in undelivered.items():
             nodes = tuple(dict.fromkeys(node for node, _ in texts))
             first_node, first_text = texts[0]
             where = f"on {first_node}, " if len(nodes) > 1 else ""
             text = f"The events of {self._model} do not arrive from {names(nodes)}: {where}{first_text}"
-            yield self._item("events", "problem", text, NextStep(capitalised(remedy), self._see_status.command), nodes)
+            yield self._item("events", "problem", text, NextStep(capitalised(remedy), self._status_command), nodes)
 
     def _errors(self) -> Iterator[AttentionItem]:
         step_s, _ = STEPS["hour"]
@@ -294,7 +271,7 @@ class ServedModel:
         )
         if self._info.error_causes:
             text += f". Since its start, the commonest cause is that {self._info.error_causes[0].text}"
-        step = NextStep("See on which nodes they fail. Each sender is told what was wrong.", self._see_status.command)
+        step = NextStep("See on which nodes they fail. Each sender is told what was wrong.", self._status_command)
         yield self._item("errors", "problem", text, step)
 
     def _rollout(self, rollout: Rollout) -> Iterator[AttentionItem]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from fog_common.wire.api.attention import AttentionItem, Severity
 from fog_common.wire.text import format_list, printable
 
 MAX_TEXT_CHARS: Final = 600
@@ -31,6 +32,29 @@ def sentence(text: str) -> str:
 def capitalised(text: str) -> str:
     """Turn a phrase that does not begin with a name into a sentence."""
     return sentence(text[:1].upper() + text[1:])
+
+
+def item(
+    kind: str,
+    severity: Severity,
+    text: str,
+    step: NextStep,
+    nodes: Iterable[str] = (),
+    since: float | None = None,
+    model: str = "",
+    job: str = "",
+) -> AttentionItem:
+    return AttentionItem(
+        kind=kind,
+        severity=severity,
+        text=sentence(text),
+        next_step=step.text,
+        command=step.command,
+        model=model,
+        job=job,
+        nodes=tuple(nodes),
+        since=since,
+    )
 
 
 def percent(ratio: float) -> str:

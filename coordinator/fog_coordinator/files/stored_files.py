@@ -144,12 +144,12 @@ class StoredFiles:
     @property
     def problem(self) -> str | None:
         """Why no file can be added at present, or None if files can be added."""
-        problem = self.shared_store.problem if self.shared_store is not None else None
+        problem = self.shared_store.problem if self.shared_store else None
         return f"{problem}; until then jobs keep running, and their results wait" if problem else None
 
     def damage_reports(self) -> list[str]:
         """Return a line for an operator about each damaged file."""
-        damaged_shared = self.shared_store.damaged if self.shared_store is not None else ()
+        damaged_shared = self.shared_store.damaged if self.shared_store else ()
         local_reports = [
             f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup"
             for digest in sorted(self._scrubber.damaged)
@@ -191,9 +191,7 @@ class StoredFiles:
             Refused: There are too many uploads.
         """
         keys = self._credentials.keys
-        opener = None
-        if keys is not None and operator is not None:
-            opener = ChunkOpener(keys, (operator.name, operator.kind))  # decrypts the chunks
+        opener = ChunkOpener(keys, (operator.name, operator.kind)) if keys and operator else None  # decrypts the chunks
         # `seals_jobs` means that this coordinator encrypts new jobs end to end.
         policy = ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener)
         self.uploads.begin(now, peer, file, policy)
@@ -221,14 +219,11 @@ class StoredFiles:
         """
         grant = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user)
         keys = self._credentials.keys
-        sealer = None
-        if keys is not None and grant.certificate_holder is not None:
-            sealer = ChunkSealer(keys, grant.certificate_holder)
+        sealer = ChunkSealer(keys, grant.certificate_holder) if keys and grant.certificate_holder else None
         return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, sealer)
 
     def next_timer(self) -> float | None:
-        times = (self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer())
-        return earliest(times)
+        return earliest((self._sweep_at, self._scrubber.next_timer(), self.uploads.next_timer()))
 
     def on_timer(self, now: float) -> None:
         self._scrubber.on_timer(now)

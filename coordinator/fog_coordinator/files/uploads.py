@@ -83,14 +83,10 @@ class Uploads:
         if upload.peer == peer:
             upload.last_seen_at = now
         fetch = upload.fetch
-        state: Literal["stored", "failed", "receiving"]
-        if fetch.done:
-            state = "stored"
-        elif fetch.error:
-            state = "failed"
-        else:
-            state = "receiving"
-        return UploadState(state=state, have_bytes=fetch.stored_bytes, why=fetch.error or "")
+        state: Literal["failed", "receiving"] = "failed" if fetch.error else "receiving"
+        return UploadState(
+            state="stored" if fetch.done else state, have_bytes=fetch.stored_bytes, why=fetch.error or ""
+        )
 
     def active_digests(self) -> set[str]:
         return {digest for digest, upload in self._uploads.items() if not upload.fetch.ended}

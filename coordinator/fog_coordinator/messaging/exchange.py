@@ -202,12 +202,10 @@ class Exchange:
             return [(topic, payload) for payload in payloads]
         topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)
         node = self._core.node_table.get(effect.node)
-        self._codec.on_connected(
-            min_known_limit(self._max_payload, node.profile.payload_bytes if node is not None else 0)
-        )
+        self._codec.on_connected(min_known_limit(self._max_payload, node.profile.payload_bytes if node else 0))
         message = effect.message
         if isinstance(message, Desired) and not message.revoked:
-            link = "metered" if node is not None and node.metered else "normal"
+            link = "metered" if node and node.metered else "normal"
             message = replace(message, term=self._core.term.term_for(effect.node) or UNSET, link=link)
         try:
             return [(topic, payload) for payload in self._codec.encode(message)]
@@ -291,11 +289,9 @@ class Exchange:
         result = received.result
         node = received.message.node
         # None means that the result is expected, '' that its job has ended, and any other text is a refusal's code.
-        reason: str | None
-        if node in self._core.revocations:
-            reason = "revoked"
-        else:
-            reason = self._core.result_refusal(result.job, result.task, node)
+        reason = (
+            "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
+        )
         if reason is None and (problem := self._validate_result(now, received)):
             self._effects.append(ResultRefused(result.job, node, problem))
             self._queue_acknowledgement(received, "unfit")  # the refusal's code for an invalid result
@@ -346,9 +342,8 @@ class Exchange:
             if isinstance(effect, EraseResult):
                 self._result_intake.forget(effect.job)
             if isinstance(effect, SendReply):  # the reply to a signed request is sealed for its operator
-                self._effects.append(
-                    replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply))
-                )
+                reply = self._core.callers.seal_reply(effect.user, effect.session, effect.reply)
+                self._effects.append(replace(effect, reply=reply))
             else:
                 self._effects.append(effect)
 
@@ -369,10 +364,8 @@ class Exchange:
             self._files_of(received)
         except WireError as error:
             return self._core.validate_result(now, received.result, {}, str(error))
-        models_by_round = {0: received.weights}  # 0 stands for the final model
-        for round_number, blob in received.kept_models.items():
-            models_by_round[round_number] = received.content(blob)
-        return self._core.validate_result(now, received.result, models_by_round)
+        kept = {round_number: received.content(blob) for round_number, blob in received.kept_models.items()}
+        return self._core.validate_result(now, received.result, {0: received.weights} | kept)  # 0 is the final model
 
     def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
         """Return the node's (site, tier) if it may deliver the job's result, or else None.
@@ -382,10 +375,10 @@ class Exchange:
         """
         entry = self._core.job_table.get(job)
         known_node = self._core.node_table.get(node)
-        root = entry.job.assignment_of(entry.job.root) if entry is not None else None
-        if known_node is None or root is None or root.node != node:
+        if entry is None or known_node is None:
             return None
-        if entry is not None and entry.job.sealed and key_recipient(known_node) is None:
+        root = entry.job.assignment_of(entry.job.root)
+        if root is None or root.node != node or (entry.job.sealed and key_recipient(known_node) is None):
             return None
         return known_node.profile.site, known_node.profile.tier
 
@@ -432,7 +425,7 @@ class Exchange:
     def _send_files(self, frames: list[tuple[FilePeer, bytes]]) -> None:
         for peer, payload in frames:
             node = self._core.node_table.get(peer.user)
-            site = node.profile.site if node is not None else CLOUD_SITE
+            site = node.profile.site if node else CLOUD_SITE
             self._publish(
                 topics.from_coordinator(self._fleet, site, peer.user, topics.files_kind(peer.session)), payload
             )

@@ -61,8 +61,7 @@ class ReadOnlyExchange(Exchange):
         return [effect for effect in super().take_effects() if _is_read_only_effect(effect)]
 
     def next_timer(self) -> float | None:
-        times = (self._next_sweep_at, self._core.broker_users.next_timer())
-        return earliest(times)
+        return earliest((self._next_sweep_at, self._core.broker_users.next_timer()))
 
     def on_timer(self, now: float) -> None:
         self._link_proof.check(now)
@@ -94,7 +93,7 @@ class ReadOnlyExchange(Exchange):
             case Announce() if route.kind == topics.CONTROL:
                 node_table.on_announce(now, message)
             case Heartbeat() if route.kind == topics.CONTROL:
-                if (node := node_table.on_heartbeat(now, message)) is not None:
+                if node := node_table.on_heartbeat(now, message):
                     node.workers = {worker.job: worker for worker in message.workers}
                 elif not node_table.is_current_connection(message):
                     self._request_announcement(now, message.node, message.site)
@@ -103,7 +102,7 @@ class ReadOnlyExchange(Exchange):
                 if not node_table.mark_alive(now, route.sender) or message.data:
                     self._request_announcement(now, route.sender, message.site)
             case AlarmReport() if route.kind == topics.CONTROL:  # without a receipt, the node keeps its episodes
-                if (node := node_table.get(message.node)) is not None:
+                if node := node_table.get(message.node):
                     self._core.alarms.states.on_report(now, node, message)
             case Goodbye() if route.kind == topics.CONTROL:
                 pass  # the node's next heartbeat also says that it is leaving
@@ -125,8 +124,8 @@ class ReadOnlyExchange(Exchange):
 
 def _is_read_only_effect(effect: Effect) -> bool:
     """Whether the effect is a reply, a question to a node, an offer of a result, or a block at the broker."""
-    if isinstance(effect, SendToNode) and isinstance(effect.message, RecordingQuery):
+    if not isinstance(effect, SendToNode):
+        return isinstance(effect, SendReply | ShareResult | SendToBroker | ChangeUsers)
+    if isinstance(effect.message, RecordingQuery):
         return effect.message.order.action == "list"
-    return isinstance(effect, SendReply | ShareResult | SendToBroker | ChangeUsers) or (
-        isinstance(effect, SendToNode) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
-    )
+    return isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)

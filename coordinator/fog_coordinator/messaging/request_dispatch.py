@@ -139,7 +139,6 @@ def with_unix_times(body: Struct, wall_clock: WallClock) -> Struct:
                 return wall_clock.unix_time(value)
             if name in EVENT_TIME_FIELDS:
                 return wall_clock.unix_time_of_event(value)
-            return value
         # A job's `history` is skipped: it has many rounds, and their times count from the start of the job.
         if isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history":
             return tuple(convert_times(name, item) for item in value)
@@ -172,17 +171,17 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
     request_type = API_REQUESTS.get(request.command)
     try:
         _record_request(core, now, user, request)
-        _authorise(core, user, request)
+        _authorise(core, user, request, request_type)
         if request_type is None:
             raise ConfigError(f"unknown request {request.command!r}; this coordinator knows {', '.join(API_REQUESTS)}")
         core.disk_status.check_request(request_type)
         api_request = config.convert(request.arguments, request_type)
         body = with_unix_times(_dispatch(core, now, user, request.id, api_request), core.wall_clock)
     except FogError as error:
-        is_change = request_type is not None and request_type.required_role != "read"
+        is_change = request_type and request_type.required_role != "read"
         if core.disk_status.writable and (isinstance(error, Forbidden) or is_change):
             # Unknown commands share one name, or a user could make up enough of them to flood the audit log.
-            command = request.command if request_type is not None else "unknown"
+            command = request.command if request_type else "unknown"
             core.audit.record_refusal(now, user, command, _audit_subject(request), str(error))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
     if api_request.required_role != "read" and not _is_repeated_revocation(body):
@@ -221,7 +220,7 @@ class Forbidden(Refused):
     """The user is not allowed to make this request."""
 
 
-def _authorise(core: Core, user: str, request: Request) -> None:
+def _authorise(core: Core, user: str, request: Request, request_type: type[ApiRequest[Any]] | None) -> None:
     """Raise Forbidden unless the user may make the request.
 
     The arguments are validated only afterwards, so that an unauthorised user learns nothing from their errors.
@@ -231,21 +230,17 @@ def _authorise(core: Core, user: str, request: Request) -> None:
             f"{user!r} is a node, and nodes may not send requests to the coordinator: "
             "use an operator's user (`fogctl broker init --operator NAME`)"
         )
-    request_type = API_REQUESTS.get(request.command)
-    owner = None
     # The roles are "read", "submit" and "admin". With "submit", a user may act only on their own jobs.
-    is_owner_only = request_type is not None and (
-        request_type.required_role == "submit" or request_type is ReadWorkerLog
-    )
-    if is_owner_only and (entry := core.job_table.get(str(request.arguments.get("job")))) is not None:
-        owner = entry.job.user
-    required_role = request_type.required_role if request_type is not None else "read"
+    required_role = request_type.required_role if request_type else "read"
+    job = str(request.arguments.get("job"))
+    entry = core.job_table.get(job) if required_role == "submit" or request_type is ReadWorkerLog else None
+    owner = entry.job.user if entry else None
     # It changes nothing, but needs the same role as a job that reads a node's data.
     if request_type is ReadDataStats:
         required_role = "submit"
     if request_type is ReadAgentLog:  # it tells of every operator's jobs, and of the node's configuration
         required_role = "admin"
-    if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
+    if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(job):
         required_role = "admin"  # only nodes know this job, so its owner is unknown
     if reason := core.operators.refusal(user, request.command, required_role, owner):
         raise Forbidden(reason)

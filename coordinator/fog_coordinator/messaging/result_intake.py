@@ -75,7 +75,7 @@ class ReceivedResult:
     def digest(self) -> str:
         """The digest of the weights, or else of the first blob. It is empty if the result has no blob."""
         ref = self.result.refs.get("weights") or next(iter(self.result.refs.values()), None)
-        return ref.digest if ref is not None else ""
+        return ref.digest if ref else ""
 
     def accept(self) -> None:
         self.inbox.endpoint.accept(self.message)
@@ -187,7 +187,7 @@ class ResultIntake:
     def _sender_address(self, kind: str, node: str) -> Address | None:
         """Return the node's address if it may send to the inbox of this topic kind, or else None."""
         site_and_tier = self._address_of(kind.split("~", 1)[1], node)
-        return Address(node, *site_and_tier, kind) if site_and_tier is not None else None
+        return Address(node, *site_and_tier, kind) if site_and_tier else None
 
     def _drain_endpoint(self, inbox: JobInbox) -> list[ReceivedResult]:
         received = []
@@ -197,7 +197,7 @@ class ResultIntake:
                     case PublishFrame(topic, payload, _):
                         self._publish(topic, bytes(payload))
                     case MessageArrived(message):
-                        if (result := self._on_message_arrived(inbox, message)) is not None:
+                        if result := self._on_message_arrived(inbox, message):
                             received.append(result)
         return received
 

@@ -100,8 +100,4 @@ class CheckQueue:
             self._effects.emit(next(iter(self)))
 
     def on_timer(self, now: float) -> None:
-        self._failures = {
-            subject: (reason, expires_at)
-            for subject, (reason, expires_at) in self._failures.items()
-            if now < expires_at
-        }
+        self._failures = {subject: failure for subject, failure in self._failures.items() if now < failure[1]}

@@ -38,20 +38,20 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     """
     job, file = entry.job, entry.file
     final_records = tuple(final_records)
+    classes = job.classes
     sources = _source_inputs(entry) if entry.method.branches else {}
     # Nodes report only the first few class names. Use them only if there is one for each output.
-    class_names = (
-        job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.output_count else ()
-    )
+    class_names = classes.names if classes and len(classes.names) == classes.output_count else ()
     base_card = job_card(
         job.id,
         file,
-        (job.classes.output_count or None) if job.classes is not None else None,
+        (classes.output_count or None) if classes else None,
         job.inputs,
         class_names,
         job.initial_weights_digest,
     )
     privacy = job_privacy(entry, max((record.round for record in final_records), default=0))
+    records = _newest_first(entry, kept_round, final_records)
     return replace(
         base_card,
         inputs=job.inputs if sources else base_card.inputs,
@@ -63,13 +63,13 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
         lineage=lineage_account(entry, privacy) if job.inherited_privacy or file.privacy.dp else UNSET,
         # In a job with personalised models, an empty owner marks the weights that all nodes share.
         owner=UNSET if personalised_model_policy(file) is None else "",
-        threshold=_anomaly_threshold(entry, kept_round, final_records) if file.finds_anomalies else UNSET,
-        min_score=_min_score(entry, kept_round, final_records) if is_detector(file.model) else UNSET,
+        threshold=_anomaly_threshold(entry, records) if file.finds_anomalies else UNSET,
+        min_score=_min_score(records) if is_detector(file.model) else UNSET,
     )
 
 
-def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> Threshold | UnsetType:
-    """Return the threshold for anomaly scores from the newest evaluated round up to `kept_round` (0 means any).
+def _anomaly_threshold(entry: JobEntry, newest_first: Iterable[RoundRecord]) -> Threshold | UnsetType:
+    """Return the threshold for anomaly scores from the newest evaluated round.
 
     The threshold also states the share of false alarms for which it was chosen.
     """
@@ -77,22 +77,23 @@ def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable
         return Threshold(
             THRESHOLD_SCORE, min(1.0, (report.false_alarms or 0) / (report.examples or 1)), entry.job.rounds
         )
-    for record in _newest_first(entry, kept_round, final_records):
+    for record in newest_first:
         score = record.numbers.get(THRESHOLD, 0.0)
         if 0 < score <= MAX_SAFE_INTEGER:  # also rejects NaN and infinity
             return Threshold(score, entry.file.evaluation.false_alarm_share, record.round)
     return UNSET
 
 
-def _min_score(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> float | UnsetType:
-    """Return the least score that the newest evaluation of a detector up to `kept_round` has chosen, if it chose one."""
-    for record in _newest_first(entry, kept_round, final_records):
+def _min_score(newest_first: Iterable[RoundRecord]) -> float | UnsetType:
+    """Return the least score that the newest evaluation of a detector has chosen, if it chose one."""
+    for record in newest_first:
         if MAP50 in record.numbers:
             return chosen_min_score(record.numbers) or UNSET
     return UNSET
 
 
 def _newest_first(entry: JobEntry, kept_round: int, final_records: Iterable[RoundRecord]) -> list[RoundRecord]:
+    """Return the records of the rounds up to `kept_round`, where 0 means all."""
     stored_records = (closed_round.record for closed_round in entry.history.rounds.values())
     records = {record.round: record for record in (*stored_records, *final_records)}
     return [records[number] for number in sorted(records, reverse=True) if not kept_round or number <= kept_round]

@@ -72,8 +72,7 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
     round_number, metrics = evaluation
     metric = next(metric for metric in judged_by if is_number_in_range(metrics.get(metric.name)))
     wording = replace(wording, metric_title=metric.title)
-    has_counts = job.metrics.get(REPORT_ROUND) == round_number
-    counts = job.metrics if has_counts else {}
+    counts = job.metrics if job.metrics.get(REPORT_ROUND) == round_number else {}
     # A central evaluation has the same examples in every round.
     examples = _count((job.metrics if file.evaluation.where == "central" else counts).get(REPORT_EXAMPLES), 1)
     by_class = class_metrics(job)
@@ -129,7 +128,7 @@ def report_from_metrics(version: ModelVersion, note: str) -> ModelReport | Unset
     if not metric:
         return UNSET
     card = version.card
-    wording = Wording() if card is None else _wording(card.inputs, card.label)
+    wording = _wording(card.inputs, card.label) if card else Wording()
     report = ModelReport(
         kind=_kind(metric, version.metrics, has_learner=card is not None and card.learner is not UNSET),
         metric=metric,
@@ -197,11 +196,8 @@ def _with_accuracy(report: ModelReport, metrics: Metrics) -> ModelReport:
         return replace(report, interval=(max(0.0, accuracy - below), min(1.0, accuracy + above)))
     # A Learner's accuracy may be that of its class counts, which can be of words or pixels instead of its examples.
     counted = _counted_examples(report.class_metrics)
-    hits = (
-        sum((info.recall or 0.0) * info.examples for info in report.class_metrics.classes)
-        if report.class_metrics
-        else 0
-    )
+    classes = report.class_metrics.classes if report.class_metrics else ()
+    hits = sum((info.recall or 0.0) * info.examples for info in classes)
     is_from_counts = counted > (report.examples or 0) and abs(hits - accuracy * counted) < 0.01
     for examples in (counted,) if is_from_counts else (report.examples, counted):
         if examples and abs(accuracy * examples - round(accuracy * examples)) <= 1e-6 * examples:
@@ -319,7 +315,7 @@ def _class_counts_note(entry: JobEntry, report: ModelReport) -> str | None:
     """Say why the confusion matrix is missing, or covers only some of the examples."""
     job, file = entry.job, entry.file
     counted = _counted_examples(report.class_metrics)
-    if report.class_metrics is not None and counted >= (report.examples or 0):
+    if report.class_metrics and counted >= (report.examples or 0):
         return (
             None
             if report.class_metrics.confusion
@@ -329,7 +325,7 @@ def _class_counts_note(entry: JobEntry, report: ModelReport) -> str | None:
         return (
             "For a confusion matrix, let the Learner's `evaluate` return `foglearn.class_counts(labels, predictions)`."
         )
-    outputs = job.classes.output_count if job.classes is not None else 0
+    outputs = job.classes.output_count if job.classes else 0
     if outputs > MAX_CLASSES:
         return f"Answers are counted by class for up to {MAX_CLASSES} classes."
     is_federated = file.evaluation.where == "federated"

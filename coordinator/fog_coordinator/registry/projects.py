@@ -27,7 +27,7 @@ from fog_learning.job.pretrained import is_pretrained
 def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
     """Raise ConfigError unless the coordinator has the projects and the base weights of a new job."""
     for section, project in job_projects(spec).items():
-        if project.shipped is not None and not files.has(project.shipped.file):
+        if project.shipped and not files.has(project.shipped.file):
             raise ConfigError(
                 f"{section}: the coordinator does not have project {project.shipped.title}; "
                 "submit a job file from the project's folder"
@@ -48,7 +48,7 @@ def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]
         *(project for spec in specs for project in _job_projects_or_empty(spec).values()),
         *map(_result_learner_files, models),
     )
-    return (project.shipped.file.digest for project in projects if project.shipped is not None)
+    return (project.shipped.file.digest for project in projects if project.shipped)
 
 
 def job_base_weights(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
@@ -65,15 +65,15 @@ def result_base_weights(version: ModelVersion) -> list[str]:
     base_references: list[str] = []
     # A card has a seed if the frozen layers were left out of the result and must be built again. `weights_file` means
     # that they were loaded from the registry version in `weights`.
-    if card is not None and card.seed is not UNSET and "weights_file" in card.model:
+    if card and card.seed is not UNSET and "weights_file" in card.model:
         base_references.append(str(card.model.get("weights")))
-    if card is not None and is_pretrained(card.model):
+    if card and is_pretrained(card.model):
         base_references.append(str(card.model.get("source")))
     return [name for name in (*base_references, *_result_learner_files(version).weight_files) if name != version.ref]
 
 
 def _result_learner_files(version: ModelVersion) -> LearnerFiles:
-    learner_section = None if version.card is None else version.card.learner
+    learner_section = version.card.learner if version.card else None
     return _job_projects_or_empty({"learner": learner_section}).get("learner", LearnerFiles())
 
 

@@ -141,7 +141,7 @@ class Registrar:
         for export in files.exports:
             job.digest = ""  # the result of an export job is a list of exports, and has no weights
             # `pinned_model` is the (name, number) of the version that the job was submitted to export.
-            if job.pinned_model is not None and (exported := self._models.get(*job.pinned_model)) is not None:
+            if job.pinned_model and (exported := self._models.get(*job.pinned_model)):
                 self._accept_export(exported, export, entry)
 
     def on_checked(self, now: float, outcome: CheckOutcome) -> None:
@@ -158,7 +158,7 @@ class Registrar:
         self._models.checks.finish(now, outcome)
         if not check.number:  # a pushed file has no version number yet
             self._on_pushed(now, outcome)
-        elif (version := self._models.get(check.name, check.number)) is not None:
+        elif version := self._models.get(check.name, check.number):
             reason = "it is served as it was stored, and could not be cut: " * check.cuts_again + outcome.reason
             self._models.set_export(version, check.precision, outcome.export or reason, check.card)
             self._on_export(now)
@@ -227,7 +227,7 @@ class Registrar:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
         for job in (entry.job for entry in self._job_table.live):  # the version's export may have been replaced since
-            served_versions = job.serving.all_versions if job.serving is not None else ()
+            served_versions = job.serving.all_versions if job.serving else ()
             served_files = (file for served in served_versions for file in files_of(served.export))
             yield from (file.digest for file in (*job.files, *served_files))
         yield from (digest for job in self._job_table.jobs for digest in job.personalised_digests)
@@ -240,9 +240,9 @@ class Registrar:
 def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
     """Return the version's model card, with the Learner that this export job ran."""
     requested = registered_model(entry.file)
-    if version.card is None or requested is None or requested.card is None:
-        return version.card
-    return replace(version.card, learner=requested.card.learner)
+    if version.card and requested and requested.card:
+        return replace(version.card, learner=requested.card.learner)
+    return version.card
 
 
 def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
@@ -250,9 +250,8 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
     retrain = entry.file.retrain
     metrics = without_breakdowns(job.metrics)
     reads_data = entry.method.reads_data and entry.file.learner is UNSET
-    if (
-        retrain and not entry.file.learns_machines
-    ):  # `old_rows` is the fraction of each batch that comes from the job's `data` section
+    if retrain and not entry.file.learns_machines:
+        # `old_rows` is the fraction of each batch that comes from the job's `data` section.
         reads_data = reads_data and retrain.old_rows > 0
     primary_metrics = {
         metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics
@@ -290,7 +289,7 @@ def complete_records(models: ModelRegistry, job_table: JobTable) -> None:
         if version.job and report is UNSET:
             report = report_from_metrics(version, NO_COUNTS_NOTE)
         entry = job_table.get(version.job) if nodes is UNSET else None
-        if entry is not None and (entry.job.name, entry.job.registered_as) == (version.name, version.number):
+        if entry and (entry.job.name, entry.job.registered_as) == (version.name, version.number):
             with suppress(ConfigError):  # this release cannot read the job's file
                 nodes = job_training_nodes(entry, models)
         models.complete(replace(version, report=report, nodes=nodes))

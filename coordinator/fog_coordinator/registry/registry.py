@@ -91,7 +91,7 @@ class ModelRegistry:
 
     def get(self, name: str, number: int) -> ModelVersion | None:
         record = self._records.get(name, {}).get(number)
-        return record.version if record is not None else None
+        return record.version if record else None
 
     def current(self, name: str) -> ModelVersion | None:
         """Return the newest version that is not set aside."""
@@ -227,13 +227,13 @@ class ModelRegistry:
 
     def rename_job(self, name: str, number: int, job: str, new_id: str) -> None:
         """Record the new id of the job that has made this version."""
-        if (version := self.get(name, number)) is not None and version.job == job:
+        if (version := self.get(name, number)) and version.job == job:
             self._write_record(name, number, replace(version, job=new_id))
 
     def set_aside(self, name: str, number: int, reason: str | None) -> None:
         """Record why a name alone skips the version, or with None that it no longer does. It may have been removed."""
         version = self.get(name, number)
-        if version is not None and (version.set_aside or None) != reason:
+        if version and (version.set_aside or None) != reason:
             self._write_record(name, number, replace(version, set_aside=reason or ""))
 
     def set_export(
@@ -249,13 +249,17 @@ class ModelRegistry:
             version = replace(version, failed={**version.failed, precision: outcome})
         else:
             failed = {other: reason for other, reason in version.failed.items() if other != precision}
-            version = replace(version, exports={**version.exports, precision: outcome}, failed=failed)
             learner_overrides = {
                 other: section for other, section in (version.exported_with or {}).items() if other != precision
             }
-            if card is not None and card.learner and version.card is not None and card.learner != version.card.learner:
+            if card and card.learner and version.card and card.learner != version.card.learner:
                 learner_overrides[precision] = card.learner
-            version = replace(version, exported_with=learner_overrides or UNSET)
+            version = replace(
+                version,
+                exports={**version.exports, precision: outcome},
+                failed=failed,
+                exported_with=learner_overrides or UNSET,
+            )
         self._write_record(version.name, version.number, version)
 
     def remove(self, name: str, number: int) -> None:

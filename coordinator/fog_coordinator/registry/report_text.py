@@ -158,12 +158,12 @@ def _mistakes_sentence(report: ModelReport) -> str | None:
         )
         return f"Most confused: {', '.join(pairs)}."
     found: list[tuple[str, int, int]] = []
-    if report.class_metrics is not None:
+    if report.class_metrics:
         found = [
             (info.name, round((info.recall or 0.0) * info.examples), info.examples)
             for info in report.class_metrics.classes
         ]
-    elif report.detection_metrics is not None and len(report.detection_metrics.classes) > 1:
+    elif report.detection_metrics and len(report.detection_metrics.classes) > 1:
         found = [(info.name, info.hits, info.objects) for info in report.detection_metrics.classes]
     missed = sorted((entry for entry in found if entry[1] < entry[2]), key=lambda entry: entry[1] / entry[2])
     texts = [f"{name} ({hits} of {total} found)" for name, hits, total in missed[:MAX_NAMED_MISTAKES]]
@@ -192,10 +192,8 @@ def _nodes_sentence(report: ModelReport) -> str | None:
 def _too_few_notes(report: ModelReport, wording: Wording) -> list[str]:
     if report.examples is None or report.kind == "none":
         return []
-    is_counted = report.interval is not None and report.right is not None
-    is_wide = (
-        is_counted and report.interval is not None and report.interval[1] - report.interval[0] > MAX_TELLING_INTERVAL
-    )
+    interval = report.interval
+    is_wide = interval and report.right is not None and interval[1] - interval[0] > MAX_TELLING_INTERVAL
     if report.examples >= MIN_TELLING_EXAMPLES and not is_wide:
         return []
     return [f"With so few test {wording.examples}, this result means little. Add more before you rely on it."]

@@ -114,12 +114,12 @@ def mark_earlier_versions(models: ModelRegistry, jobs: Iterable[Job], loops: Ite
             reasons[job.name, job.registered_as] = reason
         if job.serving is not None:
             rollout = job.serving.rollout
-            if rollout is not None and rollout.phase in ("rolling_back", "rolled_back"):
+            if rollout and rollout.phase in ("rolling_back", "rolled_back"):
                 reasons[job.serving.model, rollout.new_version] = _reason_of_rollback(rollout)
             reasons[job.serving.model, job.serving.active.version] = None
     for (name, number), reason in reasons.items():
         version = models.get(name, number)
-        if version is not None and version.set_aside is UNSET and reason:
+        if version and version.set_aside is UNSET and reason:
             models.set_aside(name, number, reason)
 
 

@@ -6,6 +6,8 @@ exact versions. A serving job may need several, because of a rollout, its switch
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from fog_common.wire.api.models import ModelUse, UsePurpose
 from fog_common.wire.files.modules import pinned_modules
 from fog_coordinator.registry.projects import job_base_weights, result_base_weights
@@ -22,45 +24,37 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
     Jobs that have not ended count as uses. A module or base weights are also used by the versions trained with them.
     The purpose is "code" for a module, and "input" for weights that a job starts from.
     """
-    uses: dict[str, tuple[ModelUse, ...]] = {}
-
-    def add_uses(reference: str, *new_uses: ModelUse) -> None:
-        uses[reference] = (*uses.get(reference, ()), *new_uses)
-
+    uses = defaultdict[str, list[ModelUse]](list)
     for job in (entry.job for entry in job_table.live):
         for name, number in sorted(job.model_versions()):
             states = {assignment.node: serving_state(job, nodes.get(assignment.node)) for assignment in job.assignments}
             serving_nodes = tuple(
-                sorted(node for node, state in states.items() if state is not None and state.active_version == number)
+                sorted(node for node, state in states.items() if state and state.active_version == number)
             )
-            add_uses(f"{name}:{number}", ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes))
+            uses[f"{name}:{number}"].append(ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes))
         for module_pin in pinned_modules(job.spec).values():
-            add_uses(module_pin.reference, ModelUse(job=job.id, purpose="code"))
+            uses[module_pin.reference].append(ModelUse(job=job.id, purpose="code"))
         for base_reference in job_base_weights(job.spec):
-            add_uses(base_reference, ModelUse(job=job.id, purpose="input"))
+            uses[base_reference].append(ModelUse(job=job.id, purpose="input"))
     # A trained version names its module by name and `code_identity`: the file's digest and the function in it that
     # builds the model.
-    uses_by_module: dict[tuple[str, ...], list[ModelUse]] = {}
+    uses_by_module = defaultdict[tuple[str, ...], list[ModelUse]](list)
     for version in models:
         for base_reference in result_base_weights(version):
-            add_uses(base_reference, ModelUse(model=version.ref, purpose="input"))
-        if (module := version.trained_module) is not None:
-            uses_by_module.setdefault((module.name, *module.code_identity), []).append(
-                ModelUse(model=version.ref, purpose="code")
-            )
+            uses[base_reference].append(ModelUse(model=version.ref, purpose="input"))
+        if module := version.trained_module:
+            uses_by_module[(module.name, *module.code_identity)].append(ModelUse(model=version.ref, purpose="code"))
     for version in models:
-        if version.module is None:
-            continue
-        if module_uses := uses_by_module.get((version.name, *version.module.code_identity)):
-            add_uses(version.ref, *module_uses)
-    return uses
+        if version.module and (module_uses := uses_by_module.get((version.name, *version.module.code_identity))):
+            uses[version.ref] += module_uses
+    return {reference: tuple(each) for reference, each in uses.items()}
 
 
 def _purpose(job: Job, number: int) -> UsePurpose:
     """Return what the job uses the version for. "way_back" means that it is kept for a rollback."""
     if not job.serves:
         return "input"
-    rollout = job.serving.rollout if job.serving is not None else None
+    rollout = job.serving.rollout if job.serving else None
     if rollout is None or number == rollout.stable_version:
         return "deployed"
     return "candidate" if number == rollout.new_version else "way_back"

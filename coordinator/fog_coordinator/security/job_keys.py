@@ -82,18 +82,16 @@ class JobKeys:
 
         Return the members that were lost. If there are any, the job has a new key.
         """
-        members = {
-            node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None
-        }
+        if self._keys is None:
+            return []
+        members = {node.node: holder for node in nodes if (holder := key_recipient(node))}
         previous = self._epochs.get(job.id)
-        previous_members = {} if previous is None else previous.members
+        previous_members = previous.members if previous else {}
         lost_members = sorted(
             name
             for name, certificate_holder in previous_members.items()
             if not _has_same_public_key(certificate_holder, members.get(name))
         )
-        if self._keys is None:
-            return []
         epoch = self._new_epoch(job, self._keys) if previous is None or lost_members else previous
         self._epochs[job.id] = epoch
         epoch.members = members
@@ -104,7 +102,7 @@ class JobKeys:
     def is_outdated(self, job: Job, name: str, node: Node | None) -> bool:
         """Whether a node has gained or lost the right to the job's key since the last `set_members`."""
         epoch = self.epoch_of(job)
-        return not _has_same_public_key(epoch.members.get(name) if epoch is not None else None, key_recipient(node))
+        return not _has_same_public_key(epoch.members.get(name) if epoch else None, key_recipient(node))
 
     def grant(self, job: Job, node: str, challenge: str) -> KeyGrant:
         """Return the job's key wrapped for a member. The grant is not signed yet.
@@ -186,6 +184,4 @@ class JobKeys:
 
 def _has_same_public_key(one: CertificateHolder | None, other: CertificateHolder | None) -> bool:
     """Whether both have the same public key, as a certificate and its renewal may, or both are None."""
-    if one is None or other is None:
-        return one is None and other is None
-    return one.public_key == other.public_key
+    return one.public_key == other.public_key if one and other else one is other

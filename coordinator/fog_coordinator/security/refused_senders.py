@@ -34,14 +34,16 @@ class RefusedSenders:
         self._senders: dict[str, SenderRecord] = {}
 
     def record_refusal(self, name: str, reason: str) -> None:
-        sender = self._get_or_create(name)
+        sender = self._senders[name] = self._senders.pop(name, None) or SenderRecord()  # the newest is the last
+        if len(self._senders) > MAX_SENDERS:
+            del self._senders[next(iter(self._senders))]
         sender.refused_count += 1
         sender.last_reason = reason
 
     def record_fault(self, now: float, name: str) -> bool:
         """Count a fault that this user's message caused, and return whether a quarantine begins."""
         self.record_refusal(name, "internal")
-        sender = self._get_or_create(name)
+        sender = self._senders[name]
         sender.faults += 1
         if sender.faults < QUARANTINE_AFTER_FAULTS:
             return False
@@ -67,11 +69,4 @@ class RefusedSenders:
 
     def problems(self, now: float) -> list[tuple[str, str]]:
         """Return (user, sentence) for every user with refused messages, sorted by name."""
-        return [(name, text) for name in sorted(self._senders) if (text := self.problem_of(now, name)) is not None]
-
-    def _get_or_create(self, name: str) -> SenderRecord:
-        sender = self._senders.pop(name, None) or SenderRecord()
-        self._senders[name] = sender  # the newest is the last
-        if len(self._senders) > MAX_SENDERS:
-            del self._senders[next(iter(self._senders))]
-        return sender
+        return [(name, text) for name in sorted(self._senders) if (text := self.problem_of(now, name))]

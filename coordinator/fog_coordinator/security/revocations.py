@@ -85,7 +85,7 @@ class Revocations:
 
     def record_certificate(self, certificate_holder: CertificateHolder) -> None:
         """Remember a certificate, for a later list of revoked ones."""
-        old_row = row = self._rows.get(certificate_holder.name, CertificateRow())
+        old_row = row = self._row(certificate_holder.name)
         serial = f"{certificate_holder.serial:x}"
         if serial not in row.serials:
             expiry_times = {**row.serials, serial: certificate_holder.expires_at}
@@ -101,7 +101,7 @@ class Revocations:
     def record_request(self, unix_time: float, user: str, signer: CertificateHolder | None) -> None:
         """Remember an operator's request, and the certificate with which it was signed."""
         if signer is not None:
-            row = self._rows.get(user, CertificateRow())
+            row = self._row(user)
             is_due = abs(unix_time - row.last_request_at) >= STORE_REQUEST_INTERVAL_S
             self.record_certificate(signer)
             if is_due:
@@ -115,20 +115,20 @@ class Revocations:
         return {*stored_names, *self._request_times, *self.revoked_operators}
 
     def operator_ca(self, name: str) -> str:
-        return self._rows.get(name, CertificateRow()).operator_ca
+        return self._row(name).operator_ca
 
     def record_operator_ca(self, name: str, ca: str) -> None:
-        self._store_row(name, replace(self._rows.get(name, CertificateRow()), operator_ca=ca))
+        self._store_row(name, replace(self._row(name), operator_ca=ca))
 
     def last_request_at(self, name: str) -> float | None:
-        return self._request_times.get(name) or self._rows.get(name, CertificateRow()).last_request_at or None
+        return self._request_times.get(name) or self._row(name).last_request_at or None
 
     def operator_expiries(self) -> dict[str, float]:
         """Return the Unix time at which the certificate that each operator has shown last expires."""
         return {name: row.last_expires_at for name, row in self._rows.items() if row.last_expires_at}
 
     def revoke_operator(self, name: str, operator: str) -> None:
-        self._rows[name] = replace(self._rows.get(name, CertificateRow()), is_operator=True)
+        self._rows[name] = replace(self._row(name), is_operator=True)
         self.revoked_operators[name] = operator
         self.revoke(name, operator)
 
@@ -162,13 +162,15 @@ class Revocations:
 
     def revoke(self, name: str, operator: str) -> None:
         self._revoked.add(name)
-        self._store_row(name, replace(self._rows.get(name, CertificateRow()), revoked_by=operator))
+        self._store_row(name, replace(self._row(name), revoked_by=operator))
         self._broker_users.block(name)
 
     def revoked_serials(self) -> dict[str, list[int]]:
         """Return the serial numbers of the known certificates of each revoked name."""
-        rows = {name: self._rows.get(name, CertificateRow()) for name in sorted(self._revoked)}
-        return {name: [int(serial, 16) for serial in row.serials] for name, row in rows.items()}
+        return {name: [int(serial, 16) for serial in self._row(name).serials] for name in sorted(self._revoked)}
+
+    def _row(self, name: str) -> CertificateRow:
+        return self._rows.get(name, CertificateRow())
 
     def _store_row(self, name: str, row: CertificateRow) -> None:
         self._rows[name] = row

@@ -57,7 +57,7 @@ class ErrorDetailsTable:
         """Store the full texts in a worker's report, if they are new and were sealed by that node."""
         if new_report.error_details is UNSET:
             return
-        if old_report is not None and old_report.error_details == new_report.error_details:
+        if old_report and old_report.error_details == new_report.error_details:
             return
         with suppress(WireError):
             full_texts = open_error_details(
@@ -120,7 +120,7 @@ class RequestAuthenticator:
     def signer_of(self, user: str, request_id: str) -> CertificateHolder | None:
         """Return the holder of the certificate that signed the request, or None if it was not signed."""
         signed_request = self._signed_requests.get((user, request_id))
-        return signed_request.operator if signed_request is not None else None
+        return signed_request.operator if signed_request else None
 
     def authenticate(self, now: float, user: str, session: str, request: Request) -> Reply | None:
         """Return None if the request should be carried out, and otherwise the reply to send instead.
@@ -137,14 +137,12 @@ class RequestAuthenticator:
         self._forget_old_requests(now)
         request_type = API_REQUESTS.get(request.command)
         is_write = request_type is not None and request_type.required_role != "read"
-        operator = (
-            self._credentials.verify_certificate(proof.certificate, user, "operator") if proof is not None else None
-        )
+        operator = self._credentials.verify_certificate(proof.certificate, user, "operator") if proof else None
         # No signature can be checked: the coordinator has no keys, or the request has no proof or a bad certificate.
         if keys is None or proof is None or operator is None:
             if (user, request.id) in self._signed_requests:
                 raise WireError("an unsigned request with the id of a signed one", "wrong_seal")
-            if keys is not None and proof is not None:
+            if keys and proof:
                 return _refusal_reply(
                     request, f"fogctl's certificate does not belong to operator {user} in this fleet", user
                 )
@@ -202,9 +200,9 @@ class RequestAuthenticator:
 def _without_vocabulary(reply: Reply) -> Reply:
     """Remove the model's vocabulary, such as its class names, from a reply that the broker can read."""
     body = reply.body
-    if isinstance(body, JobResult) and body.model is not None:
+    if isinstance(body, JobResult) and body.model:
         return replace(reply, body=replace(body, model=without_vocabulary(body.model)))
-    if isinstance(body, ModelDetails) and body.version.card is not None:
+    if isinstance(body, ModelDetails) and body.version.card:
         version = replace(body.version, card=without_vocabulary(body.version.card))
         return replace(reply, body=replace(body, version=version))
     return reply

@@ -123,21 +123,13 @@ def check(
     folder = state_dir(settings)
     with _lock_folder(folder):
         rows = _check_and_count_rows(settings, folder)
-    broker_address = settings.broker.address_text
-    nodes = rows["nodes"]
-    jobs = rows["jobs"]
-    if json:
-        data = {
-            "fleet": settings.fleet,
-            "broker": broker_address,
-            "state_dir": str(folder),
-            "nodes": nodes,
-            "jobs": jobs,
-        }
-        typer.echo(json_envelope.success_json(data))
-    else:
-        typer.echo(f"ok: fleet {settings.fleet}, broker {broker_address}, state in {folder}")
-        typer.echo(f"    {nodes} nodes, {jobs} jobs in the journal")
+    address, nodes, jobs = settings.broker.address_text, rows["nodes"], rows["jobs"]
+    _echo(
+        json,
+        {"fleet": settings.fleet, "broker": address, "state_dir": str(folder), "nodes": nodes, "jobs": jobs},
+        f"ok: fleet {settings.fleet}, broker {address}, state in {folder}",
+        f"    {nodes} nodes, {jobs} jobs in the journal",
+    )
     raise typer.Exit(0)
 
 
@@ -181,7 +173,7 @@ def backup(
         hint = "keep it secret, and on another machine"
     else:
         hint = "it lacks the configuration and its keys; pass --config to include them"
-    typer.echo(json_envelope.success_json(data) if json else f"wrote {file}, {manifest.summary}\n{hint}")
+    _echo(json, data, f"wrote {file}, {manifest.summary}", hint)
 
 
 @app.command(cls=LightCommand)
@@ -209,15 +201,13 @@ def restore(
     with _lock_folder(state.resolve()):
         manifest = restoring.restore(file, state, folder)
     steps = restoring.remaining_steps(manifest, state, folder)
-    lines = [
+    _echo(
+        json,
+        {**asdict(manifest), "state_dir": str(state), "steps": steps},
         f"restored {manifest.summary}",
         f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""),
         *steps,
-    ]
-    if json:
-        typer.echo(json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps}))
-    else:
-        typer.echo("\n".join(lines))
+    )
 
 
 @app.command(cls=LightCommand)
@@ -240,12 +230,12 @@ def migrate(
     with _lock_folder(folder):
         counts = migrating.migrate(settings, folder)
     copied = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
-    if json:
-        typer.echo(json_envelope.success_json(counts))
-    else:
-        typer.echo(
-            f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
-        )
+    next_step = f"start the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
+    _echo(json, counts, f"copied {copied}", next_step)
+
+
+def _echo(as_json: bool, data: dict[str, Any], *lines: str) -> None:
+    typer.echo(json_envelope.success_json(data) if as_json else "\n".join(lines))
 
 
 def serve(config: CoordinatorConfig) -> int:
@@ -268,7 +258,7 @@ def _installed_settings(
     if config is None and (state is None or Path(state) == SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
     settings = _load_settings(config, None, None, state, debug)
-    is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
+    is_service = config and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
     return settings, config, SERVICE_STATE if is_service else state_dir(settings)
 
 
@@ -277,7 +267,7 @@ def _load_settings(
 ) -> CoordinatorConfig:
     """Return the settings, in which command-line options override the file."""
     config = None if file is None else Path(file)
-    settings = load_config(config) if config is not None else CoordinatorConfig()
+    settings = load_config(config) if config else CoordinatorConfig()
     if broker is not None:
         host, port = parse_address(broker, settings.broker.has_tls)
         settings = replace(settings, broker=replace(settings.broker, host=host, port=port, hosts=()))
@@ -285,7 +275,7 @@ def _load_settings(
         settings = replace(settings, fleet=validate_id(fleet, "--fleet"))
     if state is not None:
         settings = replace(settings, state_dir=str(Path(state)))
-    if config is not None and settings.broker.password_file and not Path(settings.broker.password_file).is_absolute():
+    if config and settings.broker.password_file and not Path(settings.broker.password_file).is_absolute():
         password_path = config.parent / settings.broker.password_file
         if password_path.exists():
             settings = replace(settings, broker=replace(settings.broker, password_file=str(password_path)))

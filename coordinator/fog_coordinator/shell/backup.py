@@ -22,9 +22,10 @@ from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError
 from fog_common.files.folder import FolderFileStore
 from fog_common.system.durable_files import sync_folder
+from fog_coordinator.registry.version_records import VERSION_ROWS
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.install import CREDENTIAL_KEYS
-from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal
+from fog_coordinator.shell.journal import JOURNAL_FILE, copy_journal
 from fog_coordinator.shell.object_store import describe_store_error, download, open_store
 
 BACKUP_FORMAT: Final = 1
@@ -79,9 +80,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
             raise ConfigError(f"{state} holds no journal; pass the coordinator's --config or --state-dir")
         if not file.parent.is_dir():
             raise ConfigError(f"{file.parent} is not a folder; create it first")
-        config_files, external_files = (
-            _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
-        )
+        config_files, external_files = _config_files(config, config_file.absolute(), state) if config_file else ({}, {})
         for _ in range(MAX_ATTEMPTS):
             with tempfile.TemporaryDirectory(prefix=".backup-", dir=file.parent) as name:
                 scratch = Path(name)
@@ -94,9 +93,9 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                     fleet=config.fleet,
                     nodes=row_counts["nodes"],
                     jobs=row_counts["jobs"],
-                    model_versions=row_counts[VERSIONS.name],
+                    model_versions=row_counts[VERSION_ROWS],
                     has_ca_key=bool(config.ca_key),
-                    config=config_file.name if config_file is not None else "",
+                    config=config_file.name if config_file else "",
                     state_dir=config.state_dir,
                     journal_url=bool(config.journal),
                     elsewhere=external_files,
@@ -171,25 +170,19 @@ def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[d
     folder = Path(os.path.abspath(file.parent))
     paths = [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
-        nearby_paths = [
+        paths += [
             path
             for pattern in ("[!.]*", "[!.]*/[!.]*")
             for path in sorted(folder.glob(pattern))
-            if path.is_file() or path.is_dir()
-        ]
-        paths += [
-            path
-            for path in nearby_paths
-            if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")
+            if (path.is_file() or path.is_dir())
+            and not path.resolve().is_relative_to(state.resolve())
+            and path.suffix not in (".tgz", ".gz")
         ]
     files = {os.path.relpath(path, folder): path for path in paths}
     external_files = dict[str, str]()
     for key in CREDENTIAL_KEYS:
         section = key.partition(".")[0]
-        if getattr(config, section) is None:
-            continue
-        configured_path = attrgetter(key)(config)
-        if not configured_path:
+        if getattr(config, section) is None or not (configured_path := attrgetter(key)(config)):
             continue
         path = Path(os.path.abspath(configured_path))
         if not path.is_file():

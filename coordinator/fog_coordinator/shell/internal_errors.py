@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import traceback
+from collections import Counter
 from typing import Final
 
 from fog_coordinator.core import Core
@@ -43,9 +44,9 @@ class FaultTracker:
     """
 
     def __init__(self) -> None:
-        self._faults_by_location: dict[str, int] = {}
+        self._faults_by_location = Counter[str]()
         """The number of faults at each file and line."""
-        self._faults_by_job: dict[str, int] = {}
+        self._faults_by_job = Counter[str]()
         self._senders_by_job: dict[str, set[str]] = {}
         """For each job, the users whose messages caused a fault while it was being handled."""
         self._last_fault = ("", "", "")
@@ -59,7 +60,8 @@ class FaultTracker:
         text = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
         *_, frame = traceback.extract_tb(error.__traceback__)
         location = f"{frame.filename}:{frame.lineno}"
-        count = self._faults_by_location[location] = self._faults_by_location.get(location, 0) + 1
+        self._faults_by_location[location] += 1
+        count = self._faults_by_location[location]
         self._last_fault = (sender, job_from_traceback(error), text)
         if count & (count - 1) == 0:  # only at powers of two, so that a flood does not fill the log
             lines = "".join(traceback.format_exception(error)).splitlines()[-MAX_TRACEBACK_LINES:]
@@ -86,7 +88,7 @@ class FaultTracker:
             if core.refused_senders.record_fault(now, sender):
                 log.error("ignoring a user for a while, because its messages caused internal errors user=%r", sender)
         elif job:
-            self._faults_by_job[job] = self._faults_by_job.get(job, 0) + 1
+            self._faults_by_job[job] += 1
             if self._faults_by_job[job] >= MAX_FAULTS_PER_JOB:
                 del self._faults_by_job[job]
                 core.fail_job(now, job, text)

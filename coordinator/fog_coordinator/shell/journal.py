@@ -93,49 +93,29 @@ def _integer_key(name: str) -> sql.Column[Any]:
     return sql.Column(name, sql.BigInteger().with_variant(sql.Integer, "sqlite"), primary_key=True, autoincrement=False)
 
 
-NODES = _table("nodes", _text_key("node"))
-JOBS = _table("jobs", _text_key("job"))
-ROUNDS = _table("rounds", _text_key("job"), _integer_key("round"))
-LOG = _table("log", _text_key("job"), _integer_key("number"))
-COUNTS = _table("counts", _text_key("job"))
-USAGE = _table("usage", _text_key("job"), _integer_key("page"))
-RECORDS = _table("records", _text_key("node"))
-LOOPS = _table("loops", _text_key("model"))
-LABELS = _table("labels", _text_key("node"))
-STANDINGS = _table("standings", _text_key("name"))
-TICKETS = _table("tickets", _text_key("node"))
-KEYS = _table("keys", _text_key("node"))
-AUDIT = _table("audit", _integer_key("number"))
-VERSIONS = _table(VERSION_ROWS, _text_key("model"), _integer_key("number"))
-ALARMS = _table("alarms", _integer_key("number"))
-MACHINES = _table("machines", _text_key("key"))
-WATCHES = _table("watches", _text_key("key"))
-LOSSES = _table("losses", _text_key("key"))
-NOTICES = _table("notices", _integer_key("number"))
-CHECKS = _table("checks", _integer_key("number"))
 TABLES: Final = {
     table.name: table
     for table in (
-        NODES,
-        JOBS,
-        ROUNDS,
-        LOG,
-        COUNTS,
-        USAGE,
-        RECORDS,
-        LABELS,
-        STANDINGS,
-        TICKETS,
-        KEYS,
-        AUDIT,
-        VERSIONS,
-        CHECKS,
-        LOOPS,
-        ALARMS,
-        MACHINES,
-        NOTICES,
-        WATCHES,
-        LOSSES,
+        _table("nodes", _text_key("node")),
+        _table("jobs", _text_key("job")),
+        _table("rounds", _text_key("job"), _integer_key("round")),
+        _table("log", _text_key("job"), _integer_key("number")),
+        _table("counts", _text_key("job")),
+        _table("usage", _text_key("job"), _integer_key("page")),
+        _table("records", _text_key("node")),
+        _table("labels", _text_key("node")),
+        _table("standings", _text_key("name")),
+        _table("tickets", _text_key("node")),
+        _table("keys", _text_key("node")),
+        _table("audit", _integer_key("number")),
+        _table(VERSION_ROWS, _text_key("model"), _integer_key("number")),
+        _table("checks", _integer_key("number")),
+        _table("loops", _text_key("model")),
+        _table("alarms", _integer_key("number")),
+        _table("machines", _text_key("key")),
+        _table("notices", _integer_key("number")),
+        _table("watches", _text_key("key")),
+        _table("losses", _text_key("key")),
     )
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
@@ -145,7 +125,7 @@ PROBE_BYTES: Final = 256 * 1024
 _OFFSET_PREFIX: Final = "offset from "
 """The prefix of the rows in _META that hold a clock offset. The rest of the name is the time from which it applies."""
 _TABLES_WITHOUT_FILES: Final = frozenset(
-    table.name for table in (NODES, ROUNDS, LOG, COUNTS, USAGE, AUDIT, ALARMS, MACHINES, NOTICES, WATCHES, LOSSES)
+    {"nodes", "rounds", "log", "counts", "usage", "audit", "alarms", "machines", "notices", "watches", "losses"}
 )
 """The tables that change often and never refer to a stored file."""
 _LOSS_WARNINGS: Final = {
@@ -192,7 +172,7 @@ class Journal:
         self.lease = lease
         self._abandoned_writes = 0
         self._writer = ThreadPoolExecutor(1, "journal")
-        self._counter = lease.counter if lease is not None else None
+        self._counter = lease.counter if lease else None
         self._mirror: JournalMirror | None = None
         """With a lease, it exists from the first `load` on. Only the writer's thread applies commits to it."""
         self._losses: dict[str, str] = {}
@@ -340,7 +320,7 @@ class Journal:
         return future.result()
 
     def _check_lease(self) -> None:
-        if self.lease is not None and (problem := self.lease.problem()):
+        if self.lease and (problem := self.lease.problem()):
             raise JournalError(problem)
 
     @contextlib.contextmanager
@@ -377,8 +357,7 @@ class Journal:
             _write(connection, self._mirror.repairs(_load(connection)))
             losses = {"commits rewritten": record}
             meta = self._mirror.meta | self._losses | losses
-        for name, value in meta.items():
-            _set_meta(connection, name, value)
+        _set_meta(connection, meta)
         return losses
 
     def _start_repair(self) -> None:
@@ -396,8 +375,7 @@ class Journal:
         changes_files = any(row.table not in _TABLES_WITHOUT_FILES for row in rows)
         with self._transaction(changes_files) as connection:
             _write(connection, rows)
-            for name, value in meta.items():
-                _set_meta(connection, name, value)
+            _set_meta(connection, meta)
         if self._mirror is not None:
             self._mirror.apply(rows, meta)
 
@@ -407,19 +385,14 @@ class Journal:
             _metadata.create_all(connection)
             if self._format_version < JOURNAL_FORMAT:  # formats 1 and 2 are both marked as 1
                 _write(connection, journal_migrations.migrate_rows(_load(connection)))
-            _set_meta(connection, "format", str(JOURNAL_FORMAT))
-            _set_meta(connection, "boots", str(self.start_count))
-            _set_meta(connection, "term", str(self.term))
+            _set_meta(
+                connection, {"format": str(JOURNAL_FORMAT), "boots": str(self.start_count), "term": str(self.term)}
+            )
 
     def _read_meta(self, connection: Connection) -> None:
         meta = _load_meta(connection)
         self._losses = {name: meta[name] for name in _LOSS_WARNINGS if name in meta}
-        stored_format = meta.get("format", str(JOURNAL_FORMAT))
-        self._format_version = check_format(
-            f"the journal {self._display_url}",
-            int(stored_format) if stored_format.isdecimal() else stored_format,
-            JOURNAL_FORMAT,
-        )
+        self._format_version = _check_journal_format(self._url, meta.get("format", str(JOURNAL_FORMAT)))
         self.start_count = int(meta.get("boots", "0")) + 1
         self.term = int(meta.get("term", "0")) + 1
         self.clock = float(meta.get("clock", "0"))
@@ -439,9 +412,7 @@ class Journal:
         is_exclusive = bool(self.problem) and self._sqlite_path is not None
         if is_exclusive:
             self._engine.dispose()
-            engine = sql.create_engine(self._url, poolclass=sql.NullPool)
-        else:
-            engine = self._engine
+        engine = sql.create_engine(self._url, poolclass=sql.NullPool) if is_exclusive else self._engine
         with engine.connect() as connection:
             if is_exclusive:
                 connection.exec_driver_sql("PRAGMA locking_mode=EXCLUSIVE")
@@ -509,12 +480,7 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
             else:
                 source_connection.execution_options(isolation_level="REPEATABLE READ")
             format_query = sql.select(_META.c.value).where(_META.c.name == "format")
-            stored_format = source_connection.scalar(format_query) or str(JOURNAL_FORMAT)
-            check_format(
-                f"the journal {without_password(url)}",
-                int(stored_format) if stored_format.isdecimal() else stored_format,
-                JOURNAL_FORMAT,
-            )
+            _check_journal_format(url, source_connection.scalar(format_query) or str(JOURNAL_FORMAT))
             _metadata.create_all(target_connection)
             target_connection.execute(sql.delete(_META))
             for table in (_META, *TABLES.values()):
@@ -531,13 +497,20 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
     return counts
 
 
+def _check_journal_format(url: str, stored: str) -> int:
+    return check_format(
+        f"the journal {without_password(url)}", int(stored) if stored.isdecimal() else stored, JOURNAL_FORMAT
+    )
+
+
 def _load(connection: Connection) -> JournalTables:
     tables: JournalTables = {}
     # If the disk is full, the newer tables could not be added to an older journal.
     existing_tables = sql.inspect(connection).get_table_names()
     for name, table in TABLES.items():
         is_missing = (
-            table in (LABELS, LOOPS, ALARMS, MACHINES, NOTICES, WATCHES, LOSSES) and name not in existing_tables
+            name in ("labels", "loops", "alarms", "machines", "notices", "watches", "losses")
+            and name not in existing_tables
         )
         rows = () if is_missing else connection.execute(sql.select(table))
         # Each row is its key columns followed by the body. Sort here, because a server would sort by its locale.
@@ -562,18 +535,18 @@ def _write(connection: Connection, rows: Iterable[JournalRow]) -> None:
         rows, key=lambda row: (row.table, len(row.key), row.body is None)
     ):
         table = TABLES[name]
-        group_rows = list(group)
         keys = list(table.primary_key.columns)[:key_length]
         names = [*(key.name for key in keys), "body"]
-        values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in group_rows]
+        values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in group]
         connection.execute(sql.delete(table).where(*(key == sql.bindparam(key.name) for key in keys)), values)
         if not is_deletion:
             connection.execute(sql.insert(table), values)
 
 
-def _set_meta(connection: Connection, name: str, value: str) -> None:
-    connection.execute(sql.delete(_META).where(_META.c.name == name))
-    connection.execute(sql.insert(_META).values(name=name, value=value))
+def _set_meta(connection: Connection, meta: Mapping[str, str]) -> None:
+    for name, value in meta.items():
+        connection.execute(sql.delete(_META).where(_META.c.name == name))
+        connection.execute(sql.insert(_META).values(name=name, value=value))
 
 
 def _make_sqlite_durable(connection: Any, _: Any) -> None:

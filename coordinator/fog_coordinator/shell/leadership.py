@@ -84,15 +84,13 @@ class CoordinatorProcess:
         self._results = ResultFolder(folder / "results")
         self._shared_files = (
             SharedFiles(folder, open_store(config.store, config.fleet), self._is_leader, self._journal_version)
-            if config.store is not None
+            if config.store
             else None
         )
         self._rabbitmq_users = (
-            RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._is_leader)
-            if config.rabbitmq is not None
-            else None
+            RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._is_leader) if config.rabbitmq else None
         )
-        self._alarm_watcher = AlarmWatcher(config.broker, config.rabbitmq) if config.rabbitmq is not None else None
+        self._alarm_watcher = AlarmWatcher(config.broker, config.rabbitmq) if config.rabbitmq else None
         self._try_broker = partial(handover.reaches_broker, config.broker, config.fleet)
         self._broker_certificates = BrokerCertificates(config.broker)
         self._checker = ModelChecker(folder, self._inbox.put, shared_files=self._shared_files)
@@ -202,10 +200,8 @@ class CoordinatorProcess:
         wall_clock = WallClock(clock(), journal.offsets)
         wall_clock.update_offset(clock.offset_s())
         # With this secret the core authenticates the placement tables that it sends to nodes.
-        if credentials.keys is not None:
-            secret = credentials.keys.derive_secret("tables").hex()
-        else:
-            secret = read_password(config.broker) or ""
+        keys = credentials.keys
+        secret = keys.derive_secret("tables").hex() if keys else read_password(config.broker) or ""
 
         def make_core(tables: JournalTables) -> Core:
             core = Core(

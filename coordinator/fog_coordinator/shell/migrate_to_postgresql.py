@@ -12,9 +12,10 @@ from pathlib import Path
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.urls import without_password
+from fog_coordinator.registry.version_records import VERSION_ROWS
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.database import is_postgresql
-from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal, count_rows
+from fog_coordinator.shell.journal import JOURNAL_FILE, copy_journal, count_rows
 from fog_coordinator.shell.lease import Lease
 from fog_coordinator.shell.object_store import describe_store_error, is_digest, open_store
 from fog_coordinator.shell.result_folder import ResultFolder
@@ -67,6 +68,6 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
     return {
         "nodes": row_counts["nodes"],
         "jobs": row_counts["jobs"],
-        "model_versions": row_counts[VERSIONS.name],
+        "model_versions": row_counts[VERSION_ROWS],
         "files": len(digests),
     }

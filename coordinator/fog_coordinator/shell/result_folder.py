@@ -49,7 +49,7 @@ class ResultFolder:
         """
         self._move_unknown_format_aside(job)
         if weights is not None and not (stored_digest and self._link_from_store(job, stored_digest)):
-            write_durably(self.folder / _weights_filename(job), weights)
+            write_durably(self._weights_path(job), weights)
         write_durably(
             self.folder / f"{job}.json",
             msgspec.json.format(msgspec.json.encode({"format": FORMAT, **metadata}), indent=1),
@@ -58,7 +58,7 @@ class ResultFolder:
     def save_round(self, job: str, round_number: int, weights: bytes | memoryview) -> None:
         """Write the model of an earlier round durably, or raise OSError if the disk is full."""
         self._move_unknown_format_aside(job)
-        write_durably(self.folder / _weights_filename(job, round_number), weights)
+        write_durably(self._weights_path(job, round_number), weights)
 
     def link_into_store(self, job: str, round_number: int, digest: str) -> None:
         """Add a job's weights to the file store, by a hard link if possible. Round 0 stands for the final model.
@@ -69,10 +69,11 @@ class ResultFolder:
         """
         if self._files.size(digest) is None:
             self._files.folder.mkdir(exist_ok=True)
+            path = self._weights_path(job, round_number)
             try:
-                os.link(self.folder / _weights_filename(job, round_number), self._files.path(digest))
+                os.link(path, self._files.path(digest))
             except OSError:
-                with (self.folder / _weights_filename(job, round_number)).open("rb") as file:
+                with path.open("rb") as file:
                     self._files.put(map_file(file))
 
     def claimed_digests(self, job_table: JobTable, has_shared_store: bool) -> Iterator[str]:
@@ -96,7 +97,7 @@ class ResultFolder:
 
     def _is_link(self, job: str, round_number: int, digest: str) -> bool:
         try:
-            return self._files.path(digest).samefile(self.folder / _weights_filename(job, round_number))
+            return self._files.path(digest).samefile(self._weights_path(job, round_number))
         except (OSError, ValueError):
             return False
 
@@ -114,7 +115,7 @@ class ResultFolder:
 
     def delete(self, job: str) -> None:
         """Remove a job's files, including partly written ones. Files of an unknown format version are kept."""
-        if (error := self._format_error(job)) is not None:
+        if error := self._format_error(job):
             log.warning("a result is not removed job=%s why=%s", job, error)
             return
         for path in [*self.folder.glob(f"{job}.*"), *self.folder.glob(f".{job}.*")]:
@@ -135,7 +136,7 @@ class ResultFolder:
 
         The JSON file goes last, so that an interrupted move is noticed and repeated.
         """
-        if (error := self._format_error(job)) is not None:
+        if error := self._format_error(job):
             aside_folder = Path(tempfile.mkdtemp(prefix=f"unknown-format_{job}_", dir=self.folder))
             for path in sorted(self.folder.glob(f"{job}.*"), key=lambda path: path.suffix == ".json"):
                 path.rename(aside_folder / path.name)
@@ -149,12 +150,11 @@ class ResultFolder:
     def _link_from_store(self, job: str, digest: str) -> bool:
         """Hard-link a stored file as the job's weights, and return whether that worked."""
         try:
-            (self.folder / _weights_filename(job)).unlink(missing_ok=True)
-            os.link(self._files.path(digest), self.folder / _weights_filename(job))
+            self._weights_path(job).unlink(missing_ok=True)
+            os.link(self._files.path(digest), self._weights_path(job))
         except OSError:
             return False
         return True
 
-
-def _weights_filename(job: str, round_number: int = 0) -> str:
-    return f"{job}.{round_number}.safetensors" if round_number else f"{job}.safetensors"
+    def _weights_path(self, job: str, round_number: int = 0) -> Path:
+        return self.folder / (f"{job}.{round_number}.safetensors" if round_number else f"{job}.safetensors")

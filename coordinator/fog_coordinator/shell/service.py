@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -164,7 +164,6 @@ class Service:
         """
         self._fleet = fleet
         self._serves_metrics = serves_metrics
-        self._core = core
         self._journal = journal
         self._results = results
         self._bus = bus
@@ -173,14 +172,11 @@ class Service:
         self._rabbitmq_users = rabbitmq_users
         self._alarm_watcher = alarm_watcher
         self._message_sender = message_sender or MessageSender()
-        core.alarms.notifier.addresses = self._message_sender.addresses
         self._search_thread = SearchThread()
-        core.node_table.search, core.node_table.planning_turn = self._search_thread.search, self._search_thread.turn
         core.term = LeaderTerm(journal.term)
-        core.journal_warnings = journal.warnings
         self._incarnation = incarnation(clock(), journal.start_count)
         self._spill_folder = SpillFolder(results.folder, sync_writes=True)
-        self._exchange = Exchange(fleet, core, self._incarnation, self._send, self._spill_folder)
+        self._attach(core, Exchange)
         self._make_core = make_core
         self._start_model_check = start_model_check
         self._offset_s = offset_s
@@ -201,14 +197,22 @@ class Service:
         """The error reply for the operator whose request caused the fault."""
         self._stopped = False
         self._connected = False
-        self._exporter = MetricsExporter(core)
         self._watchdog = WatchdogNotifier()
         self._next_persist_at = 0.0
         self._traffic_bytes = {"sent": 0, "received": 0}
-        self.rejected: dict[str, int] = {}
+        self.rejected = Counter[str]()
         """Messages that were dropped, by reason."""
         if journal.problem:
             self._rebuild_core(clock(), journal.problem)
+
+    def _attach(self, core: Core, exchange_class: type[Exchange]) -> None:
+        """Begin to work with this core."""
+        self._core = core
+        core.alarms.notifier.addresses = self._message_sender.addresses
+        core.node_table.search, core.node_table.planning_turn = self._search_thread.search, self._search_thread.turn
+        core.journal_warnings = self._journal.warnings
+        self._exchange = exchange_class(self._fleet, core, self._incarnation, self._send, self._spill_folder)
+        self._exporter = MetricsExporter(core)
 
     def run(self) -> int:
         """Run until asked to stop or step down, and return the exit code 0. Jobs keep running without the coordinator.
@@ -253,7 +257,7 @@ class Service:
 
     def _check_lease(self) -> None:
         """Switch to read-only mode if the lease has lapsed. Raise LeaseLost if the nodes follow a higher term."""
-        if (lease := self._journal.lease) is not None and (problem := lease.problem()):
+        if (lease := self._journal.lease) and (problem := lease.problem()):
             if not self._journal_problem:
                 self._pending_effects.clear()
                 self._rebuild_core(self._clock(), problem)
@@ -323,7 +327,7 @@ class Service:
         except WireError:
             raise
         except Exception as error:
-            self._count_rejection("internal")
+            self.rejected["internal"] += 1
             text = self._faults.record_fault(error, sender)
             self._core_faulted = True
             self._fault_reply = self._exchange.discard_effects(
@@ -344,17 +348,12 @@ class Service:
             tables = {}
             problem = problem or str(error)
             readable = False
-        self._core = core = self._make_core(tables)
+        core = self._make_core(tables)
         core.refused_senders = old_core.refused_senders
-        core.alarms.notifier.addresses = self._message_sender.addresses
-        core.node_table.search, core.node_table.planning_turn = self._search_thread.search, self._search_thread.turn
         core.term = old_core.term
-        core.journal_warnings = old_core.journal_warnings
         self._unshared_results = {}
         self._incarnation += 1
-        exchange_class = ReadOnlyExchange if problem else Exchange
-        self._exchange = exchange_class(self._fleet, core, self._incarnation, self._send, self._spill_folder)
-        self._exporter = MetricsExporter(core)
+        self._attach(core, ReadOnlyExchange if problem else Exchange)
         self._unsaved_results = []
         self._core_faulted = False
         self._journal_problem = problem
@@ -370,11 +369,7 @@ class Service:
         self._call_guarded(lambda: core.take_over_revocations(now, operators, nodes))
         self._notify_status()
         if self._connected:
-            self._call_guarded(
-                lambda: self._exchange.on_bus(
-                    now, replace(self._last_connected_event, refused=old_core.denied_subscriptions)
-                )
-            )
+            self._on_bus(now, replace(self._last_connected_event, refused=old_core.denied_subscriptions))
         if self._fault_reply is not None:
             self._pending_effects.append(self._fault_reply)
             self._fault_reply = None
@@ -395,21 +390,21 @@ class Service:
                 self._connected = True
                 self._last_connected_event = item
                 self._notify_status()
-                self._call_guarded(lambda: self._exchange.on_bus(now, item))
+                self._on_bus(now, item)
             case SubscriptionDenied(denied_filters):
                 self._log_denied_subscriptions(denied_filters)
-                self._call_guarded(lambda: self._exchange.on_bus(now, item))
+                self._on_bus(now, item)
             case Disconnected():
                 self._connected = False
-                self._call_guarded(lambda: self._exchange.on_bus(now, item))
+                self._on_bus(now, item)
             case Received(topic, payload):
                 self._uncommitted_message = item
                 self._traffic_bytes["received"] += len(payload)
                 try:
                     sender = "" if topic == RESPONSE_TOPIC else topics.parse(topic).sender
-                    self._call_guarded(lambda: self._exchange.on_bus(now, item), sender)
+                    self._on_bus(now, item, sender)
                 except WireError as error:
-                    self._reject(error.reason, topic, error)
+                    self._reject(topic, error)
             case CheckOutcome() if not self._journal_problem:  # otherwise the next core starts the check again
                 self._call_guarded(lambda: self._core.registrar.on_checked(now, item))
             case MessageOutcome(message, problem) if not self._journal_problem:
@@ -435,6 +430,9 @@ class Service:
                 self._commit_and_perform(now)  # the metrics must show only what is committed
                 item.answer(self._scrape(now, item.with_samples))
 
+    def _on_bus(self, now: float, event: BusEvent, sender: str = "") -> None:
+        self._call_guarded(lambda: self._exchange.on_bus(now, event), sender)
+
     def _log_denied_subscriptions(self, denied_filters: tuple[str, ...]) -> None:
         if denied_filters:
             log.error(
@@ -453,7 +451,7 @@ class Service:
 
     def _scrape(self, now: float, with_samples: bool) -> ScrapeResult:
         problems: tuple[str, ...] = () if self._connected else ("not connected to the broker",)
-        alarms = self._alarm_watcher.alarms if self._alarm_watcher is not None else ()
+        alarms = self._alarm_watcher.alarms if self._alarm_watcher else ()
         problems += (*map(str, alarms), *self._core.storage_problems)
         if not with_samples:
             return ScrapeResult({}, problems)
@@ -468,14 +466,12 @@ class Service:
             log.exception("the metrics cannot be collected")
             return ScrapeResult({}, problems, f"the metrics cannot be collected: {type(error).__name__}: {error}")
 
-    def _reject(self, reason: str, topic: str, error: Exception) -> None:
-        count = self._count_rejection(reason)
+    def _reject(self, topic: str, error: WireError) -> None:
+        reason = error.reason
+        self.rejected[reason] += 1
+        count = self.rejected[reason]
         if count & (count - 1) == 0:  # only at powers of two, so that a flood cannot fill the log
             log.warning("message rejected topic=%s reason=%s count=%d error=%s", topic[:200], reason, count, error)
-
-    def _count_rejection(self, reason: str) -> int:
-        self.rejected[reason] = self.rejected.get(reason, 0) + 1
-        return self.rejected[reason]
 
     # -- output ------------------------------------------------------------------------------
 
@@ -587,8 +583,7 @@ class Service:
     def _save_to_result_folder(self, received: ReceivedResult, files: tuple[memoryview, ...]) -> None:
         result = received.result
         entry = self._core.job_table[result.job]
-        known_records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
-        history = {record.round: record for record in (*known_records, *result.history)}
+        history = {record.round: record for record in (*entry.history.records, *result.history)}
         metadata = {
             "job": result.job,
             "numbers": result.metrics,

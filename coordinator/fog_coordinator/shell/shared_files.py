@@ -155,8 +155,7 @@ class SharedFiles(FolderFileStore):
             size = self._stored_sizes.get(digest)
             if size is None or digest in self.damaged or self._local.size(digest) is not None:
                 continue
-            intact = download(self._store, digest, size, self._local)
-            if not intact:
+            if not download(self._store, digest, size, self._local):
                 self.damaged |= {digest}
 
     def sync(self) -> None:

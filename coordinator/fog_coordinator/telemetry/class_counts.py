@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from fog_common.wire.data.boxes import MAX_BOXES
 from fog_common.wire.serving.monitoring import ClassCounts
 from fog_coordinator.state.jobs.job_table import JobEntry
@@ -23,12 +25,12 @@ def record_class_counts(now: float, entry: JobEntry, node: Node) -> None:
     if entry.activity.has_window(node.node, window):
         return
     served = next((each for each in job.serving.all_versions if each.version == reported.version), None)
-    classes = answer_classes(served.export.signature) if served is not None else None
+    classes = answer_classes(served.export.signature) if served else None
     if classes is None or not _is_possible(reported, classes):
         return
-    counts: dict[str, int] = {}
+    counts = Counter[str]()
     for index, count in reported.counts.items():
-        counts[classes.names[index]] = counts.get(classes.names[index], 0) + count
+        counts[classes.names[index]] += count
     entry.activity.add_classes(now, node.node, window, reported.answers, counts)
 
 

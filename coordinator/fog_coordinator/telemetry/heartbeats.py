@@ -78,9 +78,7 @@ class HeartbeatHandler:
         old_workers = node.workers
         node.workers = {worker.job: worker for worker in heartbeat.workers}
         entries = [
-            entry
-            for name in node.workers
-            if (entry := job_table.get(name)) is not None and self._is_participant(entry, node)
+            entry for name in node.workers if (entry := job_table.get(name)) and self._is_participant(entry, node)
         ]
         placed = [entry for entry in entries if entry.job.state in PLACED_STATES]
         paused = [entry for entry in entries if entry.job.state not in (*PLACED_STATES, *ENDED_STATES)]
@@ -117,14 +115,14 @@ class HeartbeatHandler:
             node.leaving_since = now
             fleet_state.desired_state.mark_changed(node.node)
         for name in old_workers.keys() - node.workers.keys():
-            if name in job_table:
-                fleet_state.schedule_reconcile(now, job_table[name].job, node.node)
+            if former := job_table.get(name):
+                fleet_state.schedule_reconcile(now, former.job, node.node)
                 if (
-                    job_table[name].job.state == PAUSED
-                    and self._is_participant(job_table[name], node)
+                    former.job.state == PAUSED
+                    and self._is_participant(former, node)
                     and self._rate_limit.try_acquire(now, name, node.node)
                 ):
-                    fleet_state.write_job_soon(now, job_table[name].job)  # to store its worker's last report
+                    fleet_state.write_job_soon(now, former.job)  # to store its worker's last report
         fleet_state.send_desired(now, node)
         return node
 
@@ -134,8 +132,7 @@ class HeartbeatHandler:
         finite, lines = drop_non_finite_metrics(job, records)
         for text in lines:
             self._fleet_state.log(now, job, text)
-        rows = entry.history.add(now, finite, max_round=job.rounds)
-        if rows:
+        if rows := entry.history.add(now, finite, max_round=job.rounds):
             self._fleet_state.effects.write(*rows)
             job.adopted_round = 0  # it stood in for the newest round of a job that was recovered from its nodes
             self._fleet_state.write_job_soon(now, job)
@@ -180,7 +177,7 @@ class HeartbeatHandler:
         for state in worker.tasks:
             # An instance of a task is one run of it, known by its worker and the view in which it began.
             is_last_root_instance = (
-                root is not None
+                root
                 and root.task == state.task
                 and root.live_since_view == state.since_view
                 and root.last_instance == (node.node, worker.incarnation)
@@ -231,7 +228,7 @@ class HeartbeatHandler:
                 now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
             )
             fleet_state.desired_state.mark_changed(node.node, force=True)
-        for note in record_notes(job, node.node, new.classes.notes if new.classes is not None else ()):
+        for note in record_notes(job, node.node, new.classes.notes if new.classes else ()):
             self._log_node_message(now, job, node.node, "{}", note)
             fleet_state.write_job_soon(now, job)
         for text in record_faults(entry, node.node, new):
@@ -245,17 +242,11 @@ class HeartbeatHandler:
             if new.phase == "exited" or new.given_up:  # after too many exits, the agent gives up restarting it
                 self._on_worker_crashed(now, entry, node, new)
         if new.phase == READY:
-            record_checkpoints(entry, node.node, old if old is not None and old.phase == READY else None, new)
+            record_checkpoints(entry, node.node, old if old and old.phase == READY else None, new)
         for state in new.tasks:
             assignment = entry.assignments.get(state.task) if state.since_view else None
-            if assignment is None:
-                continue
-            is_current_instance = (
-                assignment.node == node.node
-                and assignment.live_since_view == state.since_view
-                and assignment.incarnation == new.incarnation
-            )
-            if not is_current_instance:
+            instance = node.node, state.since_view, new.incarnation
+            if assignment is None or (assignment.node, assignment.live_since_view, assignment.incarnation) != instance:
                 continue
             if assignment.checkpoint_source and not assignment.checkpoint_fetched:
                 # The task runs, so the node that supplied its checkpoint may leave.
@@ -351,7 +342,7 @@ class HeartbeatHandler:
         self._log_node_message(
             now, job, node.node, "{} gave up the job" if worker.given_up else "the worker on {} ended", reason
         )
-        if job.serving is not None and job.serving.rollout is not None:
+        if job.serving and job.serving.rollout:
             job.serving.rollout.on_worker_crashed(node.node, reason, worker.given_up)
         if node.node == job.spare_node:
             return

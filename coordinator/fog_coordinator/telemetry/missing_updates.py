@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.states import FAILED, FINISHED
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.control.op_failures import OpFailure
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import WorkerCrashes
@@ -57,7 +57,7 @@ def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
             job.faults.pop(key, None)
             continue
         assignment = assignments.get(state.task)
-        if assignment is not None and assignment.slot >= 0 and assignment.node == node:
+        if assignment and assignment.slot >= 0 and assignment.node == node:
             if key not in job.faults:
                 new_reasons.append(state.op_failure.reason)
                 earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
@@ -84,9 +84,7 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
     job, history = entry.job, entry.history
     if not job.rounds:
         return
-    faults_by_task: dict[str, list[OpFailure]] = {}
-    for key, fault in job.faults.items():
-        faults_by_task.setdefault(key.rpartition("/")[0], []).append(fault)
+    faults_by_task = grouped((key.rpartition("/")[0], fault) for key, fault in job.faults.items())
     silent_slots = history.silent_slots(
         assignment.slot for assignment in job.assignments if assignment.slot >= 0 and not assignment.has_no_examples
     )
@@ -105,9 +103,9 @@ def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
         crashes = job.worker_crashes.get(assignment.node)
         expected_rounds = expected_by_slot[assignment.slot]
         crash_loop_rounds = 0
-        if crashes is not None and crashes.count >= CRASH_LOOP_THRESHOLD:
+        if crashes and crashes.count >= CRASH_LOOP_THRESHOLD:
             crash_loop_rounds = history.expected_rounds([assignment.slot], crashes.since_round)[assignment.slot]
-        if crashes is not None and crash_loop_rounds > 0:
+        if crashes and crash_loop_rounds > 0:
             yield MissingUpdates(
                 assignment.node,
                 crash_loop_rounds,
@@ -162,6 +160,4 @@ def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) 
         return
     never_contributed = sum(missing.never_contributed for missing in find_missing_updates(entry))
     if never_contributed > allowed_missing:
-        reasons = [job.reason] if job.reason else []
-        reasons += missing_update_lines(entry)
-        fleet_state.end_job(now, job, FAILED, "; ".join(reasons))
+        fleet_state.end_job(now, job, FAILED, "; ".join(filter(None, (job.reason, *missing_update_lines(entry)))))

@@ -75,7 +75,7 @@ class RecordingRelay:
         results: dict[str, NodeRecordings | None] = {}
         for names in open_order.choices:
             results |= self._poll_in_turn(now, open_order, [nodes[name] for name in names if name in nodes])
-        results = dict(sorted(results.items(), key=lambda item: item[0]))
+        results = {name: results[name] for name in sorted(results)}
         return RecordingReport(
             nodes=tuple(result for result in results.values() if result is not None),
             pending=tuple(name for name, result in results.items() if result is None),

@@ -189,7 +189,7 @@ class RoundHistory:
         A network forgets a slot that has delivered nothing in the last quarter of the rounds, and in the last three,
         although it was asked.
         """
-        records = [closed_round.record for closed_round in self.rounds_after(0) if closed_round.record.slots]
+        records = [record for record in self.records if record.slots]
         late = records if needs_all_rounds else records[-max(3, len(records) // 4) :]
         ever, lately = (count_slot_occurrences((each.slots for each in part), slots) for part in (records, late))
         unasked = count_slot_occurrences((each.unchosen for each in late), slots)
@@ -205,6 +205,15 @@ class RoundHistory:
         )
         unsampled_counts = count_slot_occurrences(unsampled_bitsets, slots)
         return {slot: self.newest_round - after_round - times for slot, times in unsampled_counts.items()}
+
+    @property
+    def records(self) -> list[RoundRecord]:
+        """The records of all rounds from the first, in order."""
+        return [closed_round.record for closed_round in self.rounds_after(0)]
+
+    def metrics_of(self, round_number: int | None) -> dict[str, float]:
+        """Return a round's metrics, which are empty if there is no such round."""
+        return self.rounds[round_number].record.numbers if round_number in self.rounds else {}
 
     def rounds_after(self, round_number: int) -> list[ClosedRound]:
         return [self.rounds[key] for key in sorted(self.rounds) if key > round_number]

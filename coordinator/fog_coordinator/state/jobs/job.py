@@ -487,6 +487,15 @@ class Job(Struct, dict=True):
         """The node of each task with a slot, both by the task's name and by a name such as 'slot 3'."""
         return self.assignment_index.owners
 
+    @property
+    def by_slot(self) -> dict[int, Assignment]:
+        """The assignments of the tasks with a slot, in the order of their slots."""
+        return {each.slot: each for each in sorted(self.assignments, key=lambda each: each.slot) if each.slot >= 0}
+
+    @property
+    def state_words(self) -> str:
+        return self.state.replace("_", " ")
+
     def assignment_of(self, task: str) -> Assignment | None:
         return self.assignment_index.by_task.get(task)
 
