@@ -59,13 +59,11 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     def is_within_hours(self, minute_of_day: int) -> bool:
         """Return whether training is allowed at this minute after midnight. A range may span midnight."""
         boundaries = [60 * int(hour) + int(minutes) for hour, minutes in re.findall(r"(\d+):(\d+)", self.hours)]
-        if not boundaries:
-            return True
         for start, end in zip(boundaries[::2], boundaries[1::2], strict=True):
             duration = (end - start) % _MINUTES_PER_DAY or _MINUTES_PER_DAY  # equal times mean the whole day
             if (minute_of_day - start) % _MINUTES_PER_DAY < duration:
                 return True
-        return False
+        return not boundaries
 
 
 class TrainingThrottler:

@@ -13,7 +13,6 @@ import shlex
 import socket
 import ssl
 import tempfile
-import threading
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -58,7 +57,7 @@ class TlsTunnel:
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                threading.Thread(target=self._carry, args=self._listener.accept()[:1], daemon=True).start()
+                start_thread("camera-tls", self._carry, self._listener.accept()[0])
 
     def _carry(self, ffmpeg: socket.socket) -> None:
         self.error = None

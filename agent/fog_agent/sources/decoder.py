@@ -34,6 +34,7 @@ from fog_agent.sources.frame_converter import FrameConverter
 from fog_agent.sources.frame_reader import FrameReader
 from fog_agent.sources.frame_views import FrameView
 from fog_agent.sources.image_rows import preview_jpeg
+from fog_common.system.threads import start_thread
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.images.pixels import Region
 
@@ -63,8 +64,7 @@ def main() -> None:
         settings.parts,
         settings.pin_folder,
     )
-    arguments = (connection, send, reader, settings.region)
-    threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
+    start_thread("requests", _answer_requests, connection, send, reader, settings.region)
     with _ending_on_error(send):
         reader.run()
 

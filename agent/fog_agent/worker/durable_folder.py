@@ -87,8 +87,7 @@ class DurableFolder:
         self._spares[spare] = stat.st_size
         self._unsynced_spares.add(spare)
         while len(self._spares) > MAX_SPARE_FILES or sum(self._spares.values()) > MAX_SPARE_BYTES:
-            oldest_spare = next(iter(self._spares))
-            self.remove(oldest_spare)
+            self.remove(next(iter(self._spares)))  # the oldest
 
     def drop_spares(self) -> None:
         for name in list(self._spares):

@@ -34,6 +34,7 @@ class ErrorFilter:
     def __init__(self, setup: WorkerSetup) -> None:
         self._privacy_budgets = setup.privacy_budgets
         self._simulated = setup.backend == "simulated"  # the job runs in the simulator, not on real nodes
+        self._private_hint = f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
         self._full_text_by_summary: dict[str, str] = {}
         self.sealed_envelope: SealedEnvelope | UnsetType = UNSET
         """The full texts of recent errors, encrypted for the coordinator. See WorkerState.error_details."""
@@ -54,10 +55,6 @@ class ErrorFilter:
         if shown_count < len(notes):
             texts.append(f"{len(notes) - shown_count} more notes are not shown; {RUN_CHECK_HINT}")
         return tuple(texts)
-
-    @property
-    def _private_hint(self) -> str:
-        return f"{RUN_CHECK_HINT}, or simulate without privacy.dp" if self._simulated else RUN_CHECK_HINT
 
     def redact(
         self, text: str, job: DesiredJob, keys: IdentityKeys | None, max_summary_length: int = MAX_SUMMARY_LENGTH

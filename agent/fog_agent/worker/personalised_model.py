@@ -32,10 +32,10 @@ def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
     """
     from fog_learning.serving.results.result_file import check_replaceable
 
-    folder = Path(setup.state_dir) / "models"
-    folder.mkdir(exist_ok=True)
-    check_replaceable(folder / f"{name}.safetensors")
-    write_durably(folder / f"{name}.safetensors", content)
+    file = Path(setup.state_dir, "models", f"{name}.safetensors")
+    file.parent.mkdir(exist_ok=True)
+    check_replaceable(file)
+    write_durably(file, content)
 
 
 def store_personalised_model(

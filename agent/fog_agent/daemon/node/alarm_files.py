@@ -15,6 +15,7 @@ from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.databases import SetAside
 from fog_agent.shared.lesson_store import LessonStore
 from fog_common.errors import FogError
+from fog_common.system.threads import start_thread
 
 EXPIRE_EVERY_S: Final = 3600.0
 RETRY_S: Final = 30.0
@@ -53,8 +54,7 @@ class AlarmFiles:
         if is_due and not (self._thread is not None and self._thread.is_alive()):
             self._next_expiry_at, self._saved_clock = now + EXPIRE_EVERY_S, self.sender.clock
             confirmed, self.sender.confirmed = self.sender.confirmed, {}
-            self._thread = threading.Thread(target=self._save, args=(now, confirmed), name="alarms", daemon=True)
-            self._thread.start()
+            self._thread = start_thread("alarms", self._save, now, confirmed)
 
     def wait(self, timeout_s: float) -> None:
         if self._thread is not None:

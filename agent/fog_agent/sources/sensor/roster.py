@@ -52,7 +52,7 @@ class Roster:
 
     def hear(self, name: str, reading: RawReading) -> str | None:
         """Count a reading of a name that is not watched. Return another such name that has given way to it."""
-        newcomer = self._newcomers.pop(name) if name in self._newcomers else _Newcomer()
+        newcomer = self._newcomers.pop(name, None) or _Newcomer()
         self._newcomers[name] = newcomer
         if not reading.retained and newcomer.latest != (reading.topic, reading.serial):
             newcomer.latest = (reading.topic, reading.serial)

@@ -69,8 +69,7 @@ class JsonFormat(Struct, frozen=True, gc=False):
         if self.flat:
             parsed = ask_for_flat_answer(parsed)
         # `outputs` says for each requested output whether it is wanted as binary data.
-        wants_binary_output = parsed.binary or any(parsed.outputs.values())
-        if wants_binary_output:
+        if parsed.binary or any(parsed.outputs.values()):
             raise HttpError("bad_input", "a JSON request over MQTT has no binary outputs; send it in the binary form")
         if len(parsed.id) > MAX_ID_CHARS:  # the id stays in memory until the reply is sent
             raise HttpError(
@@ -159,9 +158,7 @@ def detect_format(payload: bytes, flat: bool = False) -> RequestFormat:
     `flat` says that the topic asks for a flat answer, which is always JSON.
     """
     if payload[0] == BINARY_MARKER:
-        request_id = 0
-        if len(payload) >= REQUEST_HEADER.size:
-            _, _, _, request_id = REQUEST_HEADER.unpack_from(payload)
+        request_id = REQUEST_HEADER.unpack_from(payload)[-1] if len(payload) >= REQUEST_HEADER.size else 0
         return JsonFormat(str(request_id or ""), flat=True) if flat else BinaryFormat(request_id)
     try:
         return JsonFormat(_ID_DECODER.decode(payload.removeprefix(BOM_UTF8)).id or "", flat=flat)

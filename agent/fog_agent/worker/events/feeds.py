@@ -34,6 +34,7 @@ class Feeds:
         self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan, submitted_at: float = 0.0
     ) -> None:
         files = {name: _source_file(setup, name) for name in setup.sources.keys() & plan.sources}
+        is_only_source = len(files) == 1
         self._configs = setup.sources
         self.by_source = {
             name: Feed(
@@ -46,7 +47,7 @@ class Feeds:
                     name,
                     config,
                     setup.brokers,
-                    place=setup.machine_place(name, is_only_source=len(files) == 1),
+                    place=setup.machine_place(name, is_only_source),
                     file=files[name],
                     pin_folder=setup.state_dir,
                 ),
