@@ -89,7 +89,7 @@ def accuracy_by_round(workload: Workload, schedule: ClusterSchedule, seed: int) 
 
 def _mixing_weights(leader: ConsensusLeader, members: list[str], round_number: int) -> dict[str, float]:
     """Return the sampled member's row of W^k, omitting members that are more than k hops away from it."""
-    graph = leader.build_graph(len(members))
+    graph = leader.settings.build_graph(len(members), leader.seed)
     mixing = np.array([[row.get(index, 0.0) for index in range(len(members))] for row in metropolis_weights(graph)])
     # `random_holders` yields members in the random order in which the real head would pick them.
     sampled = members.index(next(leader.random_holders(members, round_number)))

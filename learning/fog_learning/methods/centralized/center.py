@@ -39,6 +39,7 @@ from fog_learning.core.round_log import RoundLog
 from fog_learning.methods.centralized.messages import Plan, Samples, SamplesRequest, SamplesUnavailable
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
+from fog_learning.protocols.rounds.op_inputs import evaluation_op, present_refs
 
 
 class SampleSource(Machine):
@@ -57,11 +58,9 @@ class SampleSource(Machine):
                 self.requester = sender
                 return [RunOp("samples", {}, ("samples",), {"slot": self.slot})]
             case OpCompleted(("samples",), refs, metrics) if self.requester:
-                requester = self._pop_requester(now)
-                return [Send(requester, Samples(self.slot, refs["samples"], int(metrics["examples"])))]
+                return [Send(self._pop_requester(now), Samples(self.slot, refs["samples"], int(metrics["examples"])))]
             case OpFailed(("samples",), reason) if self.requester:
-                requester = self._pop_requester(now)
-                return [Send(requester, SamplesUnavailable(self.slot, reason))]
+                return [Send(self._pop_requester(now), SamplesUnavailable(self.slot, reason))]
             case Delivered(sender, EvaluationRequest(request_id, _, weights)):
                 return [
                     RunOp(
@@ -171,7 +170,7 @@ class Center(Machine):
                 self.phase = "collecting"
                 self.waiting_since = now
                 return [Broadcast("source", SamplesRequest(), latest=True)]
-            case OpCompleted(("trained", round_number), refs, metrics) if round_number == self.round_log.round:
+            case OpCompleted(("trained", self.round_log.round), refs, metrics):
                 return self._on_trained(refs, metrics, now)
             case OpCompleted(("rated", round_number), _, metrics):
                 return self._on_evaluated(int(round_number), round_evaluation(metrics))
@@ -211,12 +210,8 @@ class Center(Machine):
     def _training_op(self) -> RunOp:
         assert self.weights is not None
         round_number = self.round_log.open()
-        refs: dict[str, Ref] = {
-            "weights": self.weights,
-            **{f"samples{slot}": self.samples[slot] for slot in sorted(self.samples)},
-        }
-        if self.opt is not None:
-            refs["opt"] = self.opt
+        samples = {f"samples{slot}": self.samples[slot] for slot in sorted(self.samples)}
+        refs = present_refs(weights=self.weights, **samples, opt=self.opt)
         return RunOp(
             "train_union",
             refs,
@@ -229,7 +224,6 @@ class Center(Machine):
         self.weights = refs["weights"]
         self.opt = refs["opt"]
         round_number = self.round_log.round
-        is_last_round = self.round_log.is_last_round
         record = RoundRecord(
             round_number,
             now,
@@ -250,16 +244,12 @@ class Center(Machine):
                 SaveCheckpoint(round_number),
                 *self.evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source"),
             ]
-        evaluation_ops: list[Command] = []
+        commands: list[Command] = [loss_report, *close_commands, SaveCheckpoint(round_number)]
         if is_evaluated_centrally:
-            evaluation_ops.append(
-                RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})
-            )
-        if not is_last_round:
-            next_commands: list[Command] = [self._training_op()]
-        else:
-            next_commands = [] if is_evaluated_centrally else self.round_log.finish(self.weights)
-        return [loss_report, *close_commands, SaveCheckpoint(round_number), *evaluation_ops, *next_commands]
+            commands.append(evaluation_op(round_number, self.weights))
+        if not self.round_log.is_last_round:
+            return [*commands, self._training_op()]
+        return commands if is_evaluated_centrally else commands + self.round_log.finish(self.weights)
 
     def _advance_evaluation(self, evaluation: PeerEvaluations, event: Event, now: float) -> list[Command]:
         """Go on with the federated evaluation, and after it with the next round."""

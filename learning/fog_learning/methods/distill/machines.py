@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cancel, Command, Handle, OpParams, Ref, RunOp, Started, Tag
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.server_channel import ServerEvent
@@ -65,9 +66,7 @@ class ConsensusServer(Server, kw_only=True):
 
     def _aggregation_ops(self) -> list[Command]:
         assert self.weights is not None
-        refs: dict[str, Ref] = {"before": self.weights}  # the previous consensus
-        if self.tally.sum is not None:
-            refs["sum"] = self.tally.sum
+        refs = present_refs(before=self.weights, sum=self.tally.sum)  # `before` is the previous consensus
         params: OpParams = {**self._update_shape_params, "temperature": self.temperature}
         if not self.aggregation.sums_updates_on_arrival:
             held_outputs = [
@@ -119,10 +118,7 @@ class Student(Trainer):
 
     def _digest_op(self, consensus: Ref, state: Ref | None, tag: Tag) -> RunOp:
         assert self.ops
-        refs = {"weights": consensus}
-        if state is not None:
-            refs["own"] = state
-        return RunOp("digest", refs, tag, {"slot": self.slot, **self.ops.numbers})
+        return RunOp("digest", present_refs(weights=consensus, own=state), tag, {"slot": self.slot, **self.ops.numbers})
 
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None

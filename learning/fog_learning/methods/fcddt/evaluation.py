@@ -141,20 +141,22 @@ class FrontEvaluation(Struct):
 
     def step(self, event: Event) -> list[Command]:
         evaluation_key = (self.request.trunk_instance, self.request.attempt)
+        running_tag = (EVALUATION_TAG, *evaluation_key, self.batch)
         match event:
-            case OpCompleted(tag, refs) if tag == (EVALUATION_TAG, *evaluation_key, self.batch) and "rows" in refs:
+            case OpCompleted(tag, refs) if tag == running_tag and "rows" in refs:
                 self.outputs = OUTPUTS
                 self.awaits_outputs = True
                 return [Send(TRUNK, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
-            case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (
-                (trunk_instance, attempt) == evaluation_key and batch == self.batch and self.awaits_outputs
-            ):
+            case Delivered(_, HeldOutOutputs(trunk_instance, attempt, self.batch, features)) if (
+                trunk_instance,
+                attempt,
+            ) == evaluation_key and self.awaits_outputs:
                 self.batch += 1
                 self.awaits_outputs = False
                 return [self.evaluation_op({"features": features, "outputs": OUTPUTS})]
-            case OpCompleted(tag, _, metrics) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
+            case OpCompleted(tag, _, metrics) if tag == running_tag:
                 self.outputs = None
                 return [Send(TRUNK, FrontEvaluationResult(*evaluation_key, metrics))]
-            case OpFailed(tag, reason) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
+            case OpFailed(tag, reason) if tag == running_tag:
                 return [Send(TRUNK, FrontEvaluationResult(*evaluation_key, reason=reason or "it failed"))]
         return []

@@ -97,11 +97,11 @@ class Front(Machine):
             case Delivered(_, ContinueSteps(key, until_step)):
                 self._track_trunk(key)
                 return self._advance(key, until_step, now)
-            case Delivered(_, TrunkOutputs(key, piece, features, total_labels)) if key == self.pieces.key:
+            case Delivered(_, TrunkOutputs(self.pieces.key, piece, features, total_labels)):
                 self.total_labels = total_labels
                 self.tail_inputs.put(piece, {"features": features})
                 return self._due_ops(now)
-            case Delivered(_, CutGradient(key, piece, gradient, next_step, total_labels)) if key == self.pieces.key:
+            case Delivered(_, CutGradient(self.pieces.key, piece, gradient, next_step, total_labels)):
                 self.next_step, self.total_labels = next_step, total_labels
                 if gradient is None:
                     return self._begin_next_step(now)

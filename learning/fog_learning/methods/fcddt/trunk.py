@@ -52,6 +52,7 @@ from fog_learning.methods.fcddt.messages import (
 from fog_learning.methods.fcddt.micro_batches import WORK, MicroBatches
 from fog_learning.methods.fcddt.plan import Plan
 from fog_learning.methods.fcddt.trunk_pass import TrunkPass
+from fog_learning.protocols.rounds.op_inputs import evaluation_op, present_refs
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.step_sums import StepSums
 
@@ -519,7 +520,7 @@ class Trunk(Machine):
 
     def _trunk_update_op(self, opt: Ref | None) -> RunOp:
         assert self.trunk_weights is not None and self.trunk_pass is not None
-        refs = {"trunk": self.trunk_weights, "work": WORK} | ({"opt": opt} if opt else {})
+        refs = present_refs(trunk=self.trunk_weights, work=WORK, opt=opt)
         params: OpParams = {"part": 1, "step": self.step_number, "count": self.trunk_pass.micro_batches.count}
         return RunOp("trunk_update", refs, ("applied", *self._step_key()), params, {"trunk": TRUNK_WEIGHTS, "opt": OPT})
 
@@ -541,7 +542,7 @@ class Trunk(Machine):
         assert self.front_weights is not None
         refs = {f"gradient{slot}": update.gradient_or_weights for slot, update in updates.items()}
         opt, into = (self.front_opt, FRONT_OPT) if self.plan.is_chain else (self.opt, OPT)
-        refs |= {"local": self.front_weights, "work": WORK} | ({"opt": opt} if opt else {})
+        refs |= present_refs(local=self.front_weights, work=WORK, opt=opt)
         self.front_opt = FRONT_OPT if self.plan.is_chain else None
         # The fronts' weights go first, so that their broadcast and next forward pass overlap the trunk's update.
         apply = RunOp("split_apply", refs, ("synced", *self._step_key()), into={"local": FRONT_WEIGHTS, "opt": into})
@@ -656,5 +657,5 @@ class Trunk(Machine):
         full_model = Handle(f"whole{round_number}")
         return [
             self._full_model_op(("whole", round_number), {"weights": full_model}),
-            RunOp("evaluate", {"weights": full_model}, ("rated", round_number), {"round": round_number}),
+            evaluation_op(round_number, full_model),
         ]

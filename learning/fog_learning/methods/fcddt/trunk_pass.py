@@ -64,25 +64,24 @@ class TrunkPass(Struct):
 
     def step(self, event: Event) -> list[Command]:
         passes, stages = self.micro_batches, self.plan.stage_tasks
-        key = passes.key
         match event:
-            case Delivered(sender, FrontActivations(_, slot) as message) if message.key == key:
+            case Delivered(sender, FrontActivations(passes.key, slot) as message):
                 if self.fronts.get(slot) == sender:
                     self._receive(message)
-            case Delivered(sender, TailGradient(_, slot, piece, gradient, loss) as message) if message.key == key:
+            case Delivered(sender, TailGradient(passes.key, slot, piece, gradient, loss)):
                 if self.fronts.get(slot) == sender:
                     self.tail_gradients.put(piece + self._first_index(slot), {f"heads{slot}": gradient})
                     self.losses[f"{slot}.{piece}"] = loss
-            case Delivered(sender, Forward(_, index, _, tensors) as message) if message.key == key:
+            case Delivered(sender, Forward(passes.key, index, _, tensors)):
                 return self._send_to_tails(index, tensors) if self.plan.u_shaped and sender in stages[-1:] else []
-            case Delivered(sender, Backward(_, index, tensors, loss) as message) if message.key == key:
+            case Delivered(sender, Backward(passes.key, index, tensors, loss)):
                 if sender in stages[:1]:
                     passes.gradients.put(index, tensors)
                     self.losses[str(index)] = loss
-            case Delivered(sender, Loan(_, gradient) as message) if message.key == key and sender in self.borrowers:
+            case Delivered(sender, Loan(passes.key, gradient)) if sender in self.borrowers:
                 passes.gradients.put(passes.count - 1, {f"borrowed{stages.index(sender)}": gradient})
             case OpCompleted(("forward" | "backward" as kind, *op_key, int(index)), refs, metrics) if (
-                tuple(op_key) == key
+                tuple(op_key) == passes.key
             ):
                 if "loss" in metrics:
                     self.losses[str(index)] = metrics["loss"]

@@ -32,6 +32,7 @@ from fog_common.runtime.machine import (
 from fog_common.wire.control.pair_matrix import MAX_PAIRED_SLOTS
 from fog_learning.core.evaluation.evaluation_sums import weighted_mean
 from fog_learning.methods.fmtl.plan import MultiTaskPlan
+from fog_learning.protocols.rounds.reports import join_notes
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.protocols.star.participants import TrainerPool
 from fog_learning.protocols.star.server import Server
@@ -136,10 +137,7 @@ class MultiTaskServer(Server, kw_only=True):
         return [Finish({"weights": self.model}, self.latest_metrics())]
 
     def status_note(self) -> str:
-        notes = [super().status_note()]
-        if self.has_too_many_slots:
-            notes.append(TOO_MANY_NODES_ERROR)
-        return "; ".join(note for note in notes if note)
+        return join_notes(super().status_note(), TOO_MANY_NODES_ERROR if self.has_too_many_slots else "")
 
     def _handle_event(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
@@ -152,9 +150,7 @@ class MultiTaskServer(Server, kw_only=True):
             case OpCompleted(("init",), refs):
                 self.dual_sums = refs["sums"]
                 self.relation = refs["relation"]
-            case OpCompleted(("weights", round_number), result=pair_correlations) if (
-                self.phase == "averaging" and round_number == self.round
-            ):
+            case OpCompleted(("weights", self.round), result=pair_correlations) if self.phase == "averaging":
                 self.pair_correlations = pair_correlations
             case OpCompleted(("calls", _), refs) if self.phase == "starting":
                 self.trainers.weights_by_slot = {int(slot): ref for slot, ref in refs.items()}

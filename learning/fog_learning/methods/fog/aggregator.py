@@ -24,7 +24,6 @@ from fog_common.runtime.machine import (
     OpFailed,
     Peer,
     Ref,
-    ReportMetric,
     Restored,
     SaveCheckpoint,
     Send,
@@ -43,6 +42,7 @@ from fog_learning.methods.fog.aggregator_channel import (
 )
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
@@ -54,7 +54,6 @@ from fog_learning.protocols.tree.messages import (
     ClusterResult,
     HeadBoundMessage,
     MissingBlocksRequest,
-    NoUpdate,
 )
 from fog_learning.protocols.tree.round_call import Cohort
 
@@ -169,15 +168,15 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
                 return self._after_head_step(self.head.receive_message(sender, message, now), now)
             case Delivered(sender, message) if not self.member.accepts_from(sender, message):
-                return [ReportMetric("updates", 1, "bad")]  # only counts the rejected message
+                return [BAD_UPDATE]
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
             # `open_count` counts how often the head has opened a round, so the op of an abandoned one does not match.
-            case OpCompleted(("encoded", open_count)) if open_count == self.head.open_count and self.current_call:
+            case OpCompleted(("encoded", self.head.open_count)) if self.current_call:
                 return self._checkpoint_and_answer(
                     self.current_call, *self.channel.on_encoded(self.current_call, event, now), now
                 )
-            case OpFailed(("encoded", open_count), reason) if open_count == self.head.open_count:
+            case OpFailed(("encoded", self.head.open_count), reason):
                 self.head.failure_reason = f"compressing its aggregate failed: {reason}"
                 return self._after_head_step([], now)
             case OpCompleted():
@@ -318,16 +317,14 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         if call is None:
             return commands
         if self.head.failure_reason:
-            reason = self.head.failure_reason
             self.current_call = None
             self.newest_round = call.round_number - 1
             self.waiting_since = now
-            return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True)]
+            return [*commands, call.decline(self.head.failure_reason)]
         if self.head.is_stalled() != self.reported_empty:
             self.reported_empty = not self.reported_empty
             if self.reported_empty:
-                notice = NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True)
-                return [*commands, Send(call.head, notice, latest=True)]
+                return [*commands, call.decline("its cluster is empty", is_empty=True)]
         if result is None:
             return commands
         self.head.result = None

@@ -438,14 +438,10 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
     `all_compressed` says that every cluster is compressed. `stall_s` and `costs` matter even in vertical mode, because
     they set how long a member waits for weights that a neighbour relays.
     """
-    relays = plan.downlink == "relay" and not all_compressed
+    relays = plan.downlink == "relay"
     if all_compressed:
-        non_default_keys = []
-        if plan.mode != "vertical":
-            non_default_keys.append("mode")
-        if plan.downlink != "direct":
-            non_default_keys.append("downlink")
-        keys = (*non_default_keys, "consensus", "uplink", "objective", "costs")
+        is_key_set = {"mode": plan.mode != "vertical", "downlink": relays}
+        keys = (*(key for key, is_set in is_key_set.items() if is_set), "consensus", "uplink", "objective", "costs")
         yield IneffectiveKeys(
             "method",
             keys,
@@ -454,15 +450,10 @@ def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[Inef
         )
         return
     if plan.mode != "auto":
-        yield IneffectiveKeys(
-            "method",
-            ("objective",) if relays else ("objective", "costs"),
-            f"only mode: auto reads it, this is {plan.mode}",
-        )
+        reason = f"only mode: auto reads it, this is {plan.mode}"
+        yield IneffectiveKeys("method", ("objective",) if relays else ("objective", "costs"), reason)
         if relays:
-            yield IneffectiveKeys(
-                "method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}"
-            )
+            yield IneffectiveKeys("method.costs", ("up_j_per_byte", "d2d_j_per_byte"), reason)
     if plan.mode != "vertical":
         yield from plan.consensus.ineffective_keys()
         return

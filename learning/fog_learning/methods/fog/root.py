@@ -47,6 +47,8 @@ from fog_learning.protocols.rounds.contributions import ContributionEstimator
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
+from fog_learning.protocols.rounds.op_inputs import evaluation_op, present_refs
+from fog_learning.protocols.rounds.reports import join_notes
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.rounds.train_metrics import report_loss
@@ -228,12 +230,11 @@ class Root(MultiTimerMachine, kw_only=True):
         return (self.head.wake_time(),) if self.phase == "running" else ()
 
     def status_note(self) -> str:
-        notes = (
+        return join_notes(
             self.head.status_note(),
             self.channel.status_note(),
             self.remote_evaluation.status_note if self.remote_evaluation else "",
         )
-        return "; ".join(filter(None, notes))
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
@@ -362,9 +363,7 @@ class Root(MultiTimerMachine, kw_only=True):
             return commands
         if not is_training_round:
             return [*commands, *self._record_federated_evaluation(), *self.round_log.finish(self.result_weights)]
-        if contribution_ops := self._contribution_ops(result):
-            return [*commands, *contribution_ops]
-        return [*commands, *self._apply_strategy_or_publish(result, now)]
+        return commands + (self._contribution_ops(result) or self._apply_strategy_or_publish(result, now))
 
     def _contribution_ops(self, result: ClusterResult) -> list[Command]:
         """Return the op that estimates the contributions of the members' updates, if this round has one."""
@@ -398,19 +397,16 @@ class Root(MultiTimerMachine, kw_only=True):
             for i, (_, member_input) in enumerate(member_models)
             if len(member_input.slots) == 1
         }
-        refs = step_op.refs
-        if self.full_model is not None and not self._has_all_blocks:
-            refs = {**refs, "own": self.full_model}
+        refs = step_op.refs if self._has_all_blocks else step_op.refs | present_refs(own=self.full_model)
         return replace(step_op, refs=refs, numbers={**step_op.numbers, **slot_params})
 
     def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
         """Start encoding the new weights if the channel needs to, and otherwise close the round."""
         will_be_sent = not self.round_log.is_last_round or self.evaluates_federated
-        if will_be_sent:
-            ops = self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))
-            if ops:
-                self.phase = "coding"
-                return ops
+        loss = result.metrics.get("loss", 0.0)
+        if will_be_sent and (ops := self.channel.publish(result.weights, self.round_log.round, loss)):
+            self.phase = "coding"
+            return ops
         return self._close_round(result, now)
 
     def _close_round(self, result: ClusterResult, now: float) -> list[Command]:
@@ -421,51 +417,22 @@ class Root(MultiTimerMachine, kw_only=True):
         if self.block_schedule.deep and self.block_schedule.is_full_round(round_number):
             self.full_model = self.weights
         record = self._round_record(result, now)
-        metric_commands = report_loss(result.metrics)
-        if self.evaluates_federated:
-            evaluation_commands = self._record_federated_evaluation()
-            close_commands = self.round_log.close(
-                record,
-                rate=self.round_log.is_evaluated(round_number),  # whether the record awaits an evaluation
-                weights=self.result_weights if self._has_all_blocks else None,
-            )
-            return [
-                *evaluation_commands,
-                *close_commands,
-                SaveCheckpoint(round_number),
-                *metric_commands,
-                *self._open_round(now),
-            ]
-        evaluation_ops = []
-        if self.round_log.is_evaluated_centrally(round_number):
-            evaluation_ops.append(self._evaluation_op(round_number))
-        close_commands = self.round_log.close(
-            record, rate=bool(evaluation_ops), weights=self.weights if self._has_all_blocks else None
+        round_log = self.round_log
+        commands = self._record_federated_evaluation() if self.evaluates_federated else []
+        evaluation_ops = [self._evaluation_op(round_number)] if round_log.is_evaluated_centrally(round_number) else []
+        commands += round_log.close(
+            record,
+            rate=round_log.is_evaluated(round_number),  # whether the record awaits an evaluation
+            weights=self.result_weights if self._has_all_blocks else None,
         )
-        if self.round_log.is_last_round:
+        checkpoint: list[Command] = [SaveCheckpoint(round_number), *report_loss(result.metrics)]
+        if round_log.is_last_round and not self.evaluates_federated:
             self.phase = "rating"
-            return [
-                *close_commands,
-                SaveCheckpoint(round_number),
-                *metric_commands,
-                *(evaluation_ops or self.round_log.finish(self.weights)),
-            ]
+            return [*commands, *checkpoint, *(evaluation_ops or round_log.finish(self.weights))]
         if self._evaluates_before_checkpoint:
-            return [
-                *close_commands,
-                *evaluation_ops,
-                SaveCheckpoint(round_number),
-                *metric_commands,
-                *self._open_round(now),
-            ]
+            return [*commands, *evaluation_ops, *checkpoint, *self._open_round(now)]
         # The evaluation overlaps the next round.
-        return [
-            *close_commands,
-            SaveCheckpoint(round_number),
-            *metric_commands,
-            *self._open_round(now),
-            *evaluation_ops,
-        ]
+        return [*commands, *checkpoint, *self._open_round(now), *evaluation_ops]
 
     def _round_record(self, result: ClusterResult, now: float) -> RoundRecord:
         """Tell the sampler and the hooks how the round went, and return its record."""
@@ -501,10 +468,7 @@ class Root(MultiTimerMachine, kw_only=True):
 
     def _evaluation_op(self, round_number: int) -> RunOp:
         assert self.weights is not None
-        deep_block_inputs = {} if self.full_model is None or self._has_all_blocks else {"own": self.full_model}
-        return RunOp(
-            "evaluate", {"weights": self.weights, **deep_block_inputs}, ("rated", round_number), {"round": round_number}
-        )
+        return evaluation_op(round_number, self.weights, None if self._has_all_blocks else self.full_model)
 
     def _record_federated_evaluation(self) -> list[Command]:
         """Record the trainers' evaluation of the round before the one that has just ended."""

@@ -23,7 +23,6 @@ from fog_common.runtime.machine import (
     OpFailed,
     OpParams,
     Ref,
-    ReportMetric,
     Restored,
     RunOp,
     SaveCheckpoint,
@@ -44,13 +43,15 @@ from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import step_params, with_training_time
+from fog_learning.protocols.rounds.op_inputs import present_refs
+from fog_learning.protocols.rounds.reports import BAD_UPDATE, LATE_UPDATE
 from fog_learning.protocols.rounds.sampling import gain_params, reported_metrics
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.tree.channel import PLAIN_MEMBER_CHANNEL, MemberChannel
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, MissingBlocksRequest, NoUpdate
+from fog_learning.protocols.tree.messages import Call, MissingBlocksRequest
 from fog_learning.protocols.tree.secure import SecureMemberChannel
 
 RowMessages = RowTransfer | RowsUsed | FlowPlan | SharedRowSet
@@ -157,22 +158,16 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             case Nearby(seconds):  # how long each neighbour of a mobile node will stay in range
                 self.member.contacts = seconds
             case Delivered(sender, message) if not self.member.accepts_from(sender, message):
-                return [ReportMetric("updates", 1, "bad")]  # counts a message that this sender may not send
+                return [BAD_UPDATE]
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
-            case OpCompleted(("evaluated", _, training_count), _, metrics) if (
-                training_count == self.training_count and self.current_call
-            ):
+            case OpCompleted(("evaluated", _, self.training_count), _, metrics) if self.current_call:
                 return self._on_evaluated(self.current_call, metrics, now)
-            case OpCompleted(("encoded", _, training_count)) if (
-                training_count == self.training_count and self.current_call
-            ):
+            case OpCompleted(("encoded", _, self.training_count)) if self.current_call:
                 return self._on_encoded(self.current_call, self.channel.on_encoded(self.current_call, event, now), now)
-            case OpCompleted(("trained", _, training_count), refs, metrics, seconds) if (
-                training_count == self.training_count and self.current_call
-            ):
+            case OpCompleted(("trained", _, self.training_count), refs, metrics, seconds) if self.current_call:
                 metrics = with_training_time(metrics, seconds, self.current_call.steps)
-                return self._on_trained(refs["weights"], refs.get("own"), metrics, now)
+                return self._on_trained(self.current_call, refs, metrics, now)
             case OpFailed(("evaluated" | "trained" | "encoded" as op_kind, _, training_count), reason) if (
                 training_count == self.training_count and self.current_call is not None
             ):
@@ -184,10 +179,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
                 else:
                     reason = f"training failed: {reason}"
                     cancellations = []
-                # With `latest`, a newer message of the same type makes this one obsolete.
                 return [
                     *cancellations,
-                    Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True),
+                    call.decline(reason),
                     *self._begin_next_call(now),
                 ]
             case OpCompleted():
@@ -286,7 +280,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         self.training_count += 1
         if self.learner_state:
             self.learner_state.discard_training()
-        refs = {"weights": call.weights} if deep_blocks is None else {"weights": call.weights, "own": deep_blocks}
+        refs = present_refs(weights=call.weights, own=deep_blocks)
         if call.evaluate is UNSET:
             return self._training_ops(call, refs)
         state_inputs = {}
@@ -345,11 +339,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         is_new_round = (call.root_round, call.round_number) > self.last_trained_round
         return self.deep_blocks_after if is_new_round else self.deep_blocks_before
 
-    def _on_trained(self, weights: Ref, deep_blocks_after: Ref | None, metrics: Metrics, now: float) -> list[Command]:
-        call = self.current_call
-        deep_blocks = self.deep_blocks_in_use
-        if call is None:
-            return []
+    def _on_trained(self, call: Call, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
+        weights, deep_blocks = refs["weights"], self.deep_blocks_in_use
         examples = int(metrics["examples"])
         tag = ("encoded", call.round_number, self.training_count)
         if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
@@ -362,18 +353,21 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             borrowed_rows, row_commands = self.row_queue.finish_training(examples)
         next_call_commands = self._begin_next_call(now)
         if next_call_commands:  # the head has closed or restarted this round, so the update would not count
-            return [ReportMetric("updates", 1, "late"), *next_call_commands]
+            return [LATE_UPDATE, *next_call_commands]
         if self.learner_state:
             self.learner_state.commit()
         if self.block_schedule.deep:
             self.deep_blocks_before = deep_blocks
-            self.deep_blocks_after = deep_blocks_after
+            self.deep_blocks_after = refs.get("own")
             self.last_trained_round = (call.root_round, call.round_number)
             self.deep_blocks_round = self.block_schedule.last_full_round_before(call.root_round)
         self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         if not examples:
-            notice = NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True)
-            return [SaveCheckpoint(self.checkpoint_label), Send(call.head, notice, latest=True), *row_commands]
+            return [
+                SaveCheckpoint(self.checkpoint_label),
+                call.decline("no rows to process", is_empty=True),
+                *row_commands,
+            ]
         self.member.update_ids = UNSET  # only compressed updates have ids
         self.member.evaluation = _to_evaluation_sums(self.evaluation_metrics)
         # The `()` is `examples_per_slot`, which an update from a single slot does not need.
@@ -411,11 +405,8 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if self.learner_state:
             self.learner_state.commit()
         sent_update.evaluation = self.evaluation_metrics or {}
-        is_late = self.next_call is not None
-        answer_commands: list[Command]
-        if is_late:
-            answer_commands = [ReportMetric("updates", 1, "late")]
-        else:
+        answer_commands: list[Command] = [LATE_UPDATE]
+        if self.next_call is None:
             answer_commands = [
                 *self._send_coded_update(call, sent_update),
                 *self.channel.metric_commands(sent_update.metrics),

@@ -33,7 +33,6 @@ from fog_common.runtime.machine import (
     RunOp,
     SaveCheckpoint,
     Send,
-    SetTimer,
     Started,
     Waiting,
 )
@@ -46,7 +45,9 @@ from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, PeerF
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import EvaluationResult, RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds import result_origin
+from fog_learning.protocols.rounds.op_inputs import evaluation_op
 from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
+from fog_learning.protocols.rounds.timers import timer_commands
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
 MAX_SKETCHES: Final = 128
@@ -165,20 +166,17 @@ class Observer(Machine):
                 # In a checkpoint of an older foglearn release, one peer may have been asked for the last round's model.
                 self.model_requests.pop(self.round_log.rounds, None)
                 self.evaluations = None
-                repeated_requests: list[Command] = []
-                for round_number in list(self.model_requests):
-                    repeated_requests += self._request_model(round_number)
+                commands = self._request_models(list(self.model_requests))
                 # The ops for rounds before the checkpoint are lost, so those rounds get no consensus error.
                 awaited_rounds = set(self.model_requests)
                 if self.remote_evaluation:
                     awaited_rounds.update(request.round for request in self.remote_evaluation.requests)
-                lost_round_commands: list[Command] = []
                 for round_number in list(self.round_log.unrated):
                     if round_number < self.round and round_number not in awaited_rounds:
-                        lost_round_commands += self._on_error_measured(round_number, None, now)
+                        commands += self._on_error_measured(round_number, None, now)
                 if self.round_log.is_last_round:
                     self._start_final_collection(now)
-                return [*repeated_requests, *lost_round_commands, *self._close_finished_rounds(now)]
+                return commands + self._close_finished_rounds(now)
             case Joined(peer) if peer.role == "peer":
                 self._add_peer(peer)
                 self.live_peer_progress = dict(
@@ -191,9 +189,7 @@ class Observer(Machine):
                     repeated_evaluations = self.evaluations.ask_again(peer.task, self.round, self.result, now)
                 return [*self._repeat_lost_requests(), *repeated_evaluations]
             case Left(peer) if peer.role == "peer":
-                self.live_peer_progress = {
-                    name: round_ for name, round_ in self.live_peer_progress.items() if name != peer.task
-                }
+                self.live_peer_progress.pop(peer.task, None)
                 if self.collector is not None:
                     self.collector.on_left(peer.task, now)
                 if self.evaluations is not None:
@@ -210,8 +206,8 @@ class Observer(Machine):
                         sender, replace(report, sketch=None) if is_far_ahead else report
                     )
                 return self._close_finished_rounds(now)
-            case Delivered(sender, ModelReply(round_number, weights, last_trained_round, examples)) if (
-                self.collector and round_number == self.round and sender in self.peer_data
+            case Delivered(sender, ModelReply(self.round, weights, last_trained_round, examples)) if (
+                self.collector and sender in self.peer_data
             ):
                 self.collector.receive_model(
                     sender, weights if last_trained_round else None, self.peer_data[sender].weight(examples)
@@ -258,14 +254,10 @@ class Observer(Machine):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.collector is not None:
-            collector_status = self.collector.waiting()
-            if collector_status is not None:
-                return collector_status
-        if self.remote_evaluation is not None:
-            evaluation_status = self.remote_evaluation.waiting(self.round_log)
-            if evaluation_status is not None:
-                return evaluation_status
+        if self.collector and (status := self.collector.waiting()):
+            return status
+        if self.remote_evaluation and (status := self.remote_evaluation.waiting(self.round_log)):
+            return status
         if self.round_log.is_last_round:
             return self.evaluations.waiting() if self.evaluations else None
         if not self.live_peer_progress:
@@ -333,18 +325,13 @@ class Observer(Machine):
             metrics = mean_metrics((report.examples, report.metrics) for report in reports)
             record = RoundRecord(self.round, now, len(reports), total_examples, metrics)
             self.round_log.close(record, rate=True)  # the record awaits an evaluation
-            sketched_reports = [report for report in reports if report.sketch is not None]
             commands.append(SaveCheckpoint(self.round))
-            if len(sketched_reports) > 1 and len(sketched_reports) == len(reports):
-                refs = {
-                    f"sketch{i}": report.sketch
-                    for i, report in enumerate(sketched_reports)
-                    if report.sketch is not None
-                }
+            refs = {f"sketch{i}": report.sketch for i, report in enumerate(reports) if report.sketch is not None}
+            if 1 < len(refs) == len(reports):
                 # The op divides sketch i by the param m{i}. These sketches are of unscaled models, so that is 1.
-                params: OpParams = {f"m{i}": 1 for i in range(len(sketched_reports))}
+                params: OpParams = {f"m{i}": 1 for i in range(len(reports))}
                 # A sketch is exact if the model is so small that the sketch is the model itself.
-                params["exact"] = int(all(report.is_exact for report in sketched_reports))
+                params["exact"] = int(all(report.is_exact for report in reports))
                 # The op "spread" estimates the consensus error.
                 commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
@@ -363,29 +350,24 @@ class Observer(Machine):
             metric_commands = self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
         if round_number < self.round_log.rounds:
             if self.round_log.is_evaluated(round_number):
-                return [*metric_commands, *self._request_model(round_number)]
+                return [*metric_commands, *self._request_models([round_number])]
             return [*metric_commands, *self._on_evaluated(round_number, {})]
         if self.collector is None:
             self._start_final_collection(now)
         return metric_commands
 
-    def _request_model(self, round_number: int) -> list[Command]:
-        """Ask a random peer for its model."""
-        if not self.live_peer_progress:
-            self.model_requests[round_number] = ""
-            return []
-        rng = random.Random(f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}")
-        self.model_requests[round_number] = rng.choice(list(self.live_peer_progress))
-        return [Send(self.model_requests[round_number], ModelRequest(round_number))]
+    def _request_models(self, round_numbers: list[int]) -> list[Command]:
+        """For each of these rounds, ask a random peer for its model."""
+        peers = list(self.live_peer_progress)
+        for number in round_numbers:
+            rng = random.Random(f"ask/{self.seed}/{number}/{len(peers)}")
+            self.model_requests[number] = rng.choice(peers) if peers else ""
+        return [Send(self.model_requests[number], ModelRequest(number)) for number in round_numbers if peers]
 
     def _repeat_lost_requests(self) -> list[Command]:
-        lost_rounds = [
-            round_number for round_number, name in self.model_requests.items() if name not in self.live_peer_progress
-        ]
-        commands: list[Command] = []
-        for round_number in lost_rounds:
-            commands += self._request_model(round_number)
-        return commands
+        return self._request_models(
+            [number for number, name in self.model_requests.items() if name not in self.live_peer_progress]
+        )
 
     def _start_final_collection(self, now: float) -> None:
         """Start collecting the result. Peers that finished the last round and then left are awaited for a while."""
@@ -426,18 +408,14 @@ class Observer(Machine):
                 and all(collector.outcomes.get(name) == "untrained" for name in self.progress_by_peer)
             ):
                 return self.round_log.fail("no peer has a model for the result: all have lost their checkpoints")
-        wake_times = [
-            time
-            for pending_work in (self.collector, self.evaluations)
-            if pending_work is not None
-            for time in pending_work.wake_times()
-        ]
-        return [*commands, SetTimer(min(wake_times))] if wake_times else commands
+        wake_times = self.collector.wake_times() if self.collector else []
+        wake_times += self.evaluations.wake_times() if self.evaluations else []
+        return commands + timer_commands(*wake_times)
 
     def _start_evaluation(self, round_number: int, weights: Ref, now: float) -> list[Command]:
         match self.round_log.evaluation.where:
             case "central":
-                return [RunOp("evaluate", {"weights": weights}, ("rated", round_number), {"round": round_number})]
+                return [evaluation_op(round_number, weights)]
             case "federated":
                 self.evaluations = self.evaluations or PeerEvaluations(self.wait_s)
                 # The result has the id 0, because a stopped job's last round may already have evaluated another model.
@@ -458,10 +436,8 @@ class Observer(Machine):
         if not commands or self.round_log.unrated or self.result is None or self.collector is None:
             return commands
         # Per-class results of an earlier round describe one peer's model, not the job's result.
-        if self.round_log.classes is not UNSET:
-            per_class_round = self.round_log.classes[0]
-            if per_class_round != self.round:
-                self.round_log.classes = UNSET
+        if self.round_log.classes and self.round_log.classes[0] != self.round:
+            self.round_log.classes = UNSET
         (finish,) = self.round_log.finish(self.result)
         assert isinstance(finish, Finish)
         outcome_values = result_origin.encode_peer_parts(

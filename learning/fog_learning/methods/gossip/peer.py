@@ -55,10 +55,8 @@ from fog_learning.methods.gossip.messages import (
     SyncResult,
 )
 from fog_learning.protocols.consensus.graphs import (
-    Graph,
     MixingWeights,
     contact_graph,
-    make_graph,
     metropolis_weights,
     multi_site_graph,
     remove_edges,
@@ -67,6 +65,7 @@ from fog_learning.protocols.consensus.member import ConsensusShare, ConsensusSta
 from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
 from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.rounds.train_metrics import report_loss, train_metrics
@@ -110,9 +109,7 @@ def _mixing_weights(
     masses: tuple[float, ...],
 ) -> MixingWeights:
     """Return the mixing weights of peers that do not move. `dead_pairs` are the indices of the dead links' ends."""
-    graph = multi_site_graph(
-        sites, lambda n: make_graph(settings.graph, n, seed, settings.radius, settings.degree, settings.rewire)
-    )
+    graph = multi_site_graph(sites, lambda n: settings.build_graph(n, seed))
     return metropolis_weights(remove_edges(graph, {(min(pair), max(pair)) for pair in dead_pairs}), masses)
 
 
@@ -226,7 +223,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 self.peers = dict(sorted({**self.peers, peer.task: peer}.items()))
                 return self._start_sync(now)
             case Left(peer) if peer.role == "peer":
-                self.peers = {name: other for name, other in self.peers.items() if name != peer.task}
+                self.peers.pop(peer.task, None)
                 return self._start_sync(now)
             case Joined(peer) if peer.role == "observer":
                 self.observer = peer.task
@@ -235,15 +232,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 if announcement.membership_id != self.membership_id:
                     return sync_commands
                 return [*sync_commands, *self._on_announcement(sender, announcement, now)]
-            case Delivered(sender, SyncResult() as result) if (
-                (sender, result.membership_id, result.sync_number)
-                == (self._leader, self.membership_id, self.sync_number)
-                and self.phase == "meeting"
-                and len(result.examples) == len(self.peers)
+            case Delivered(self._leader, SyncResult(self.membership_id, self.sync_number) as result) if (
+                self.phase == "meeting" and len(result.examples) == len(self.peers)
             ):
                 return self._finish_sync(result, now)
-            case Delivered(sender, SilentNeighbours() as silent) if (
-                silent.membership_id == self.membership_id and self.task_id in silent.missing and sender in self.peers
+            case Delivered(sender, SilentNeighbours(self.membership_id) as silent) if (
+                self.task_id in silent.missing and sender in self.peers
             ):
                 return self._on_reported_silent(sender, silent, now)
             case Nearby():
@@ -252,9 +246,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 return self._on_contact_report(sender, report, now)
             case TimerFired():
                 return self._on_timer(now)
-            case Delivered(_, NewcomerModel() as model) if (
-                model.membership_id == self.membership_id and self.is_newcomer
-            ):
+            case Delivered(_, NewcomerModel(self.membership_id) as model) if self.is_newcomer:
                 self.received_model = model
                 return self._start_training(now) if self.phase == "fetching" else []
             case Delivered(sender, ConsensusShare() as share) if self._is_current_except_round(share.epoch):
@@ -263,10 +255,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 if self.weights is not None:
                     return [self._reply_with_model(sender, round_number)]
                 self.early_model_requests[round_number] = sender
-            case Delivered(sender, EvaluationRequest(request_id, _, weights)) if sender == self.observer:
-                inputs = {"weights": weights}
-                if self.learner_state and self.learner_state.latest is not None:
-                    inputs["own"] = self.learner_state.latest
+            case Delivered(self.observer, EvaluationRequest(request_id, _, weights)):
+                inputs = present_refs(weights=weights, own=self.learner_state.latest if self.learner_state else None)
                 is_job_result = request_id[1] == 0  # the id is (observer instance, round), with round 0 for the result
                 final_params = {FINAL_EVALUATION_PARAM: 1} if is_job_result else {}
                 return [
@@ -292,9 +282,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 self.early_model_requests = {}
                 self.sync_number = max(1, self.sync_number)
                 return [*model_replies, *self._announce_progress(now)]
-            case OpCompleted(("trained", training_count), refs, metrics) if (
-                training_count == self.training_count and self.is_training
-            ):
+            case OpCompleted(("trained", self.training_count), refs, metrics) if self.is_training:
                 self.is_training = False
                 self.unmixed_weights = refs["weights"]
                 self.examples = int(metrics["examples"])
@@ -332,35 +320,17 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             case "meeting" if self.task_id != self._leader:
                 return Waiting("peers to report their progress", since=self.waiting_since)
             case "meeting":
-                awaited_tasks = tuple(name for name in self.peers if name not in self.announcements)
-                return Waiting(
-                    "peers to report their progress",
-                    len(self.announcements),
-                    len(self.peers),
-                    awaited_tasks,
-                    self.waiting_since,
-                )
+                missing = tuple(name for name in self.peers if name not in self.announcements)
+                what = "peers to report their progress"
+                return Waiting(what, len(self.announcements), len(self.peers), missing, self.waiting_since)
             case "linking":
-                awaited_tasks = tuple(sorted(self.peers.keys() - self._current_contact_reports().keys()))
-                return Waiting(
-                    "peers to name their neighbours",
-                    len(self.peers) - len(awaited_tasks),
-                    len(self.peers),
-                    awaited_tasks,
-                    self.waiting_since,
-                )
+                missing = tuple(sorted(self.peers.keys() - self._current_contact_reports().keys()))
+                what = "peers to name their neighbours"
+                return Waiting(what, len(self.peers) - len(missing), len(self.peers), missing, self.waiting_since)
             case "fetching":
                 return Waiting("a neighbour's model", since=self.waiting_since)
-            case "mixing" if missing := self.consensus.missing_neighbours():
-                description = f"neighbours (turn {self.consensus.iteration + 1} of {self.consensus.iterations})"
-                return Waiting(
-                    description,
-                    len(self.consensus.link_weights) - len(missing),
-                    len(self.consensus.link_weights),
-                    missing,
-                    self.waiting_since,
-                    self.stall_deadline_at,
-                )
+            case "mixing" if self.consensus.missing_neighbours():
+                return self.consensus.waiting(self.waiting_since, self.stall_deadline_at)
         return None
 
     def wake_times(self) -> tuple[float | None, ...]:
@@ -597,9 +567,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             "layers": "",  # all layers
             "tracking": int(self.plan.tracking),
         }
-        refs = {"weights": self.weights}
-        if self.correction is not None:
-            refs["correction"] = self.correction
+        refs = present_refs(weights=self.weights, correction=self.correction)
         if self.learner_state:
             refs |= self.learner_state.begin(self.rounds_done + 1)
         return [RunOp("train", refs, ("trained", self.training_count), params)]
@@ -639,13 +607,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         link_s = self._iterations * max(peer_report.share_s for peer_report in reports.values())
         for (task, _, _), (other_task, _, _) in self._active_dead_links():
             contacts[task].pop(other_task, None)
-
-        def exchange_seconds(graph: Graph) -> float:
-            max_degree = max(map(len, graph))
-            return link_s * max_degree
-
         # Contacts are given as the seconds until they end, so the current time is 0.
-        graph = contact_graph(list(self.peers), contacts, 0.0, exchange_seconds)
+        graph = contact_graph(list(self.peers), contacts, 0.0, lambda links: link_s * max(map(len, links)))
         return self._start_exchange(metropolis_weights(graph, self.masses), now)
 
     @property
@@ -715,16 +678,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             self.initial_digest = 0
             return self._sketch_or_finish(now)
         assert self.unmixed_weights is not None
-        refs = {"settled": weights, "trained": self.unmixed_weights}
-        if self.correction is not None:
-            refs["correction"] = self.correction
+        refs = present_refs(settled=weights, trained=self.unmixed_weights, correction=self.correction)
         return [RunOp("track", refs, ("tracked", *self.consensus.epoch), {"gain": self.gain})]
 
     def _sketch_or_finish(self, now: float) -> list[Command]:
         needs_sketch = (self.rounds_done + 1) % self.plan.sketch_every == 0 or self.rounds_done + 1 >= self.rounds
-        return self._sketch_ops() if needs_sketch else self._finish_round(None, False, now)
-
-    def _sketch_ops(self) -> list[Command]:
+        if not needs_sketch:
+            return self._finish_round(None, False, now)
         assert self.consensus.value is not None
         params: OpParams = {
             "size": self.plan.consensus.sketch,

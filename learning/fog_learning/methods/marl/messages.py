@@ -15,6 +15,7 @@ from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Handle, InlineTensorMessage, Peer, PerRequestMessage, Ref
 from fog_common.wire.types import Finite, NonNegativeInt, Ratio, Round, Text
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 MIXER: Final = "mixer"
 WORLD: Final = "world"
@@ -45,8 +46,7 @@ class QNetworkState(Struct):
 
     def op_inputs(self) -> dict[str, Ref]:
         """Return the inputs of the op that begins a round's updates."""
-        refs = {"weights": self.weights, "target": self.target, "opt": self.opt}
-        return {name: ref for name, ref in refs.items() if ref is not None} | {"replay": REPLAY}
+        return present_refs(weights=self.weights, target=self.target, opt=self.opt, replay=REPLAY)
 
     def mark_updated(self) -> None:
         """Point to the handles in UPDATE_OUTPUTS, once an op has filled them."""

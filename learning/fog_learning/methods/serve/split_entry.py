@@ -156,7 +156,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             self.byte_inputs,
             sum(rows.values()),
             rows["exit"],
-            self._route_problem(version) or "",
+            self.routes.problems.get(version) or "",
             self.blocks.stored_versions,
         )
         # A version with open requests still counts as loaded, so that a rollout does not end before they are answered.
@@ -214,9 +214,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
             case Joined(peer) | Left(peer):
                 if isinstance(event, Joined):
-                    self.routes.live_helpers = self.routes.live_helpers | {peer.task}
+                    self.routes.live_helpers |= {peer.task}
                 else:
-                    self.routes.live_helpers = self.routes.live_helpers - {peer.task}
+                    self.routes.live_helpers -= {peer.task}
                 self.routes.latest_pongs.pop(peer.task, None)
                 self.readiness_polled_at = -RETRY_INTERVAL_S
                 return self._on_versions_changed(now)
@@ -580,19 +580,16 @@ class SplitEntryTask(EntryTask, kw_only=True):
             self.queue.requeue([] if batch.number == self.computing else batch.waiting)
 
     def _abandon(self, admitted: AdmittedRequest, reason: RefusalReason, detail: str) -> Command:
-        problem = self._route_problem(admitted.running_version.version) if reason == "deadline" else None
+        problem = self.routes.problems.get(admitted.running_version.version) if reason == "deadline" else None
         return super()._abandon(admitted, reason, f"{detail}: {problem}" if problem else detail)
 
     def _unavailable_reason(self, version: int) -> tuple[RefusalReason, str]:
         reason, detail = super()._unavailable_reason(version)
         version = version or next(iter(self.blocks.releases), 0)
-        problem = self._route_problem(version)
+        problem = self.routes.problems.get(version)
         if reason == "not_ready" and version not in self.versions.failed and problem:
             detail = f"version {version} is not ready: {problem}; try again later"
         return reason, detail
-
-    def _route_problem(self, version: int) -> str | None:
-        return self.routes.problems.get(version)
 
     # -- time --------------------------------------------------------------------------------
 

@@ -76,7 +76,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.evaluation.source_contributions import contribution_metrics
 from fog_learning.core.round_log import RoundLog
-from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS, size_of
+from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS, StepCounting, size_of
 from fog_learning.methods.vertical.messages import (
     KEPT_ANCHORS,
     Anchors,
@@ -88,9 +88,9 @@ from fog_learning.methods.vertical.messages import (
     MemberStepFailed,
     Parameters,
     RollbackRequest,
-    StepMessage,
 )
 from fog_learning.methods.vertical.step_schedule import StepSchedule
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.rounds.step_sums import StepSums
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 
@@ -100,7 +100,7 @@ _ALWAYS_FATAL_TAGS = ("init", "aligned", "rated", "whole")
 """The tags of the ops whose failure ends the job even if they do not belong to the current step."""
 
 
-class JunctionTask(MultiTimerMachine, kw_only=True):
+class JunctionTask(StepCounting, MultiTimerMachine, kw_only=True):
     """Holds the first shared segment, keeps all tasks at the same step, and closes the job's rounds.
 
     Phases:
@@ -218,20 +218,18 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             case Delivered(sender, MemberStepFailed() as failure) if self._is_valid_sender(
                 sender, failure.member_index
             ):
-                if self._is_for_step(failure, self.completed_steps + 1):
+                if failure.step_key == self._step_key():
                     return self.round_log.fail(f"{sender} cannot do step {failure.step_number}: {failure.reason}")
             case Delivered(sender, Forward() as forward) if self.sources.get(forward.member_index) == sender:
                 if (
                     self.phase not in ("starting", "calling")
                     and forward.member_index not in self.absent_slots
-                    and self._is_for_step(forward, self.completed_steps + 1)
+                    and forward.step_key == self._step_key()
                 ):
                     self.features[forward.member_index] = forward
                     return self._join_if_ready(now)
             case Delivered(sender, Backward() as backward) if (
-                self.phase == "above"
-                and sender == self.segments[0]
-                and self._is_for_step(backward, self.completed_steps + 1)
+                self.phase == "above" and sender == self.segments[0] and backward.step_key == self._step_key()
             ):
                 assert self.graph is not None
                 graph = self.graph
@@ -242,8 +240,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(
                 sender, parameters.member_index
             ):
-                is_for_finished_step = self._is_for_step(parameters, self.completed_steps)
-                if is_for_finished_step or self._is_for_step(parameters, self.completed_steps + 1):
+                if parameters.step_key in (self._finished_step_key(), self._step_key()):
                     part_kind = "segment" if sender in self.segments else "branch"
                     self.parameters[f"{part_kind}{parameters.member_index}"] = parameters
                     self.exchanged_bytes += size_of(parameters.weights)
@@ -359,9 +356,6 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         since = f"from step {last_learned_step + 1} on" if last_learned_step else "yet"
         return f"{task} takes no part {since}; its features count as 0 until it is back"
 
-    def progress(self) -> int:
-        return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
-
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Finish early with a model made of this segment and the newest parameters received from the other tasks.
 
@@ -371,8 +365,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         branch_count = len(self.parameters) - segment_count
         if self.weights is None or segment_count < len(self.segments) or branch_count == 0:
             return self.round_log.fail(f"{reason}; there was no model yet")
-        self.phase = "ending"
-        return [*self._pending_evaluation_ops(), self._full_model_op(("whole",), {})]
+        return [*self._pending_evaluation_ops(), *self._final_ops()]
 
     # -- the roll call: all tasks go on together from one checkpoint ----------------------
 
@@ -381,11 +374,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
         # A restart changes the worker's `incarnation` number, and a move changes the node. `since` is the version of
         # the job's placement in which the task began its run on this node.
-        junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
-        if junction_peer is None:
-            self.junction_instance = ""
-        else:
-            self.junction_instance = f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
+        instances = (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == "junction")
+        self.junction_instance = next(instances, "")
 
     def _active_slots(self) -> list[int]:
         return sorted(slot for slot in self.sources if slot not in self.absent_slots)
@@ -473,7 +463,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         usable_labels = [
             report.label
             for task, report in lagging.items()
-            if report.label < self.schedule.label_after_step(self.completed_steps)
+            if report.label < self._label
             and (task in self.segments or report.label >= oldest_usable_label or report.label in (self.anchors or ()))
         ]
         if usable_labels:
@@ -509,14 +499,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         silent_sources = tuple(slot for slot in self._active_slots() if slot not in responding_slots)
         if not silent_sources or not (responding_slots or self.rejoining_slots):
             return []
-        if self.phase != "calling" or self.schedule.label_after_step(self.completed_steps) > self.safe_label:
+        if self.phase != "calling" or self._label > self.safe_label:
             # A silent source may lack the checkpoint of the current label.
             return self._roll_back(silent_sources)
         self.absent_slots = tuple(sorted({*self.absent_slots, *silent_sources}))
         return self._begin_if_all_reported(now)
-
-    def _is_for_step(self, message: StepMessage, step_number: int) -> bool:
-        return message.step_key == (self.junction_instance, self.generation, step_number)
 
     def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
         """Continue from a checkpoint.
@@ -547,16 +534,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
 
     def _resume_training(self, now: float) -> list[Command]:
-        self.safe_label = self.schedule.label_after_step(self.completed_steps)
+        self.safe_label = self._label
         return self._checkpoint_and_continue(now)
 
     # -- a step ------------------------------------------------------------------------
-
-    def _step_key(self) -> tuple[str, int, int]:
-        return self.junction_instance, self.generation, self.completed_steps + 1
-
-    def _is_current_step(self, step_key: list[str | int]) -> bool:
-        return tuple(step_key) == self._step_key()
 
     def _start_op(
         self,
@@ -612,7 +593,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.step_sums.add(self.loss, int(metrics.get("examples", self.batch_examples)), len(features))
         if self.schedule.is_checkpoint_step(self.completed_steps):
             # Every task has sent a message since its checkpoint of the previous step, so that checkpoint is durable.
-            self.safe_label = self.schedule.label_after_step(self.completed_steps)
+            self.safe_label = self._label
         self.completed_steps += 1
         self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
         self.phase = "parameters"
@@ -628,9 +609,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _deferred_update_op(self) -> RunOp:
         """Return the op that finishes a deferred optimiser step. Later ops are queued behind it."""
         assert self.weights is not None
-        refs: dict[str, Ref] = {"weights": self.weights, "grads": GRADS}
-        if self.opt is not None:
-            refs["opt"] = self.opt
+        refs = present_refs(weights=self.weights, grads=GRADS, opt=self.opt)
         return RunOp(
             "segment_update",
             refs,
@@ -671,9 +650,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if collects_all:
             names += [f"segment{segment_number}" for segment_number in range(1, len(self.segments) + 1)]
         received = {
-            name: message
-            for name, message in self.parameters.items()
-            if self._is_for_step(message, self.completed_steps)
+            name: message for name, message in self.parameters.items() if message.step_key == self._finished_step_key()
         }
         if (
             self.held_out_examples is not None
@@ -706,16 +683,11 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _on_branches_averaged(self, mean: Ref, now: float) -> list[Command]:
         active_slots = self._active_slots()
         for slot in active_slots:
-            self.parameters[f"branch{slot}"] = Parameters(
-                self.junction_instance, self.generation, self.completed_steps, slot, mean
-            )
+            self.parameters[f"branch{slot}"] = Parameters(*self._finished_step_key(), slot, mean)
         self.last_averaged_step = self.completed_steps
         self.phase = "parameters"
         self.waiting_since = now
-        sends = [
-            Send(self.sources[slot], MeanBranch(self.junction_instance, self.generation, self.completed_steps, mean))
-            for slot in active_slots
-        ]
+        sends = [Send(self.sources[slot], MeanBranch(*self._finished_step_key(), mean)) for slot in active_slots]
         return [*sends, *self._continue_if_collected(now)]
 
     def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:
@@ -778,8 +750,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if self.schedule.is_evaluation_step(self.completed_steps):
             evaluation_ops = self._evaluation_ops(self.round_log.round)
         if self.completed_steps == self.schedule.total_steps:
-            label = self.schedule.label_after_step(self.completed_steps)
-            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(label, self.anchors)]
+            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(self._label, self.anchors)]
         if self.schedule.is_checkpoint_step(self.completed_steps):
             return [*evaluation_ops, *self._checkpoint_and_continue(now)]
         return [*evaluation_ops, *self._await_features(now)]
@@ -813,7 +784,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         return [
             *self._await_features(now),
             *begin_sends,
-            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps), self.anchors),
+            SaveCheckpoint(self._label, self.anchors),
         ]
 
     def _choose_anchors(self) -> None:
@@ -830,13 +801,12 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
 
     def _slots_to_forget(self) -> list[int]:
         """Slots of sources that were away for too many steps and still have columns of the junction."""
-        absent_slots = (
-            slot for slot in self.absent_slots if slot in self.last_learned_steps and slot not in self.rejoining_slots
-        )
         return [
             slot
-            for slot in absent_slots
-            if self.forget_after and self.completed_steps - self.last_learned_steps[slot] >= self.forget_after
+            for slot in self.absent_slots
+            if slot in self.last_learned_steps
+            and slot not in self.rejoining_slots
+            and 0 < self.forget_after <= self.completed_steps - self.last_learned_steps[slot]
         ]
 
     def _await_features(self, now: float) -> list[Command]:

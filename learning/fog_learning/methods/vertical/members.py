@@ -11,6 +11,7 @@ means that their bytes are neither hashed nor stored.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import field
@@ -45,9 +46,9 @@ from fog_learning.methods.vertical.messages import (
     MemberStepFailed,
     Parameters,
     RollbackRequest,
-    StepMessage,
 )
 from fog_learning.methods.vertical.step_schedule import StepSchedule
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("weights", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
@@ -59,7 +60,36 @@ def size_of(ref: Ref) -> int:
     return ref.size if isinstance(ref, Blob) else 0
 
 
-class MemberTask(Machine):
+class StepCounting:
+    """How the junction and the members identify steps. It is a mixin, so each machine declares the fields itself."""
+
+    __slots__ = ()
+
+    schedule: StepSchedule
+    junction_instance: str
+    generation: int
+    completed_steps: int
+
+    def progress(self) -> int:
+        return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
+
+    @property
+    def _label(self) -> int:
+        """The label of the checkpoint after the completed steps."""
+        return self.schedule.label_after_step(self.completed_steps)
+
+    def _step_key(self) -> tuple[str, int, int]:
+        """Return what identifies the running step in messages and op tags."""
+        return self.junction_instance, self.generation, self.completed_steps + 1
+
+    def _finished_step_key(self) -> tuple[str, int, int]:
+        return self.junction_instance, self.generation, self.completed_steps
+
+    def _is_current_step(self, step_key: Sequence[str | int]) -> bool:
+        return tuple(step_key) == self._step_key()
+
+
+class MemberTask(StepCounting, Machine):
     """What sources and segments have in common: counting steps, and rolling back when the junction asks.
 
     A member saves its initial weights as checkpoint 0. On a RollbackRequest it goes back to the requested label, or to
@@ -110,25 +140,12 @@ class MemberTask(Machine):
     def waiting(self, now: float) -> Waiting | None:
         return Waiting(self.waiting_for, since=self.waiting_since) if self.waiting_for else None
 
-    def progress(self) -> int:
-        return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
-
     def _set_waiting(self, waiting_for: str, now: float) -> None:
         self.waiting_for = waiting_for
         self.waiting_since = now
 
-    def _step_key(self) -> tuple[str, int, int]:
-        """Return what identifies the running step in messages and op tags."""
-        return self.junction_instance, self.generation, self.completed_steps + 1
-
-    def _is_current_step(self, step_key: list[str | int]) -> bool:
-        return tuple(step_key) == self._step_key()
-
     def _checkpoint(self) -> SaveCheckpoint:
-        return SaveCheckpoint(self.schedule.label_after_step(self.completed_steps), self.anchors)
-
-    def _is_for_step(self, message: StepMessage, step_number: int) -> bool:
-        return message.step_key == (self.junction_instance, self.generation, step_number)
+        return SaveCheckpoint(self._label, self.anchors)
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
         """Find the junction in `roster`, the job's live tasks."""
@@ -185,7 +202,7 @@ class MemberTask(Machine):
                 self.junction_instance,
                 self.generation,
                 self.member_index,
-                self.schedule.label_after_step(self.completed_steps),
+                self._label,
                 self.last_learned_step,
                 self.labelled_examples,
                 self.state_bytes,
@@ -198,9 +215,7 @@ class MemberTask(Machine):
         return Send(
             self.junction_task,
             Parameters(
-                self.junction_instance,
-                self.generation,
-                self.completed_steps,
+                *self._finished_step_key(),
                 self.member_index,
                 self.weights,
                 held_out_features,
@@ -209,10 +224,7 @@ class MemberTask(Machine):
 
     def _with_weights_and_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
         assert self.weights is not None
-        inputs = {**refs, "weights": self.weights}
-        if self.opt is not None:
-            inputs["opt"] = self.opt
-        return inputs
+        return refs | present_refs(weights=self.weights, opt=self.opt)
 
     def _backward_op(self, backward: Backward, params: OpParams, now: float) -> RunOp:
         """Return the op that passes a gradient back through the last forward pass, and updates the weights."""
@@ -277,7 +289,7 @@ class SegmentTask(MemberTask):
                 forward = Forward(*self._step_key(), self.member_index, refs["features"], self.anchors)
                 return [Send(self.next_task, forward, once=True)]
             case Delivered(_, Backward() as backward) if (
-                self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
+                backward.step_key == self._step_key() and self.graph is not None
             ):
                 self.loss = backward.loss
                 self.segment_bytes += backward.segment_bytes
@@ -289,7 +301,7 @@ class SegmentTask(MemberTask):
     def _accepts_features(self, message: Forward) -> bool:
         """Whether the message begins the next step. After a start or a restore, it may name any step."""
         expected_step = self.completed_steps + 1 if self.has_advanced else message.step_number
-        return not self.is_in_step and self._is_for_step(message, expected_step)
+        return not self.is_in_step and message.step_key == (self.junction_instance, self.generation, expected_step)
 
     def _op_params(self) -> OpParams:
         return {"segment": self.member_index, "step": self.completed_steps + 1}
@@ -343,8 +355,8 @@ class ViewSource(MemberTask):
                 self.awaits_begin = False
                 self.awaits_mean = False
                 return self._on_restored(roster, reason, now)
-            case Delivered(_, BeginStep() as message) if (
-                message.step_number > self.last_allowed_step and self._is_for_step(message, message.step_number)
+            case Delivered(_, BeginStep(self.junction_instance, self.generation) as message) if (
+                message.step_number > self.last_allowed_step
             ):
                 self.last_allowed_step = message.step_number
                 self.example_ids = message.example_ids
@@ -365,7 +377,7 @@ class ViewSource(MemberTask):
                     Send(self.junction_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
                 ]
             case Delivered(_, Backward() as backward) if (
-                self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
+                backward.step_key == self._step_key() and self.graph is not None
             ):
                 return [self._backward_op(backward, {"slot": self.member_index}, now)]
             case OpCompleted(("step", *step_key), refs) if self._is_current_step(step_key):
@@ -377,9 +389,7 @@ class ViewSource(MemberTask):
                 return [self._parameters_message()]
             case OpCompleted(("held", *step_key), refs) if self._is_current_step(step_key):
                 return [self._parameters_message(refs["features"]), *self._begin_next_step(now)]
-            case Delivered(_, MeanBranch() as mean) if (
-                self._is_for_step(mean, self.completed_steps) and self.awaits_mean
-            ):
+            case Delivered(_, MeanBranch() as mean) if mean.step_key == self._finished_step_key() and self.awaits_mean:
                 self.weights = mean.weights
                 self.awaits_mean = False
                 return self._send_parameters(now, already_averaged=True)
@@ -388,9 +398,7 @@ class ViewSource(MemberTask):
     def _forward_op(self, now: float) -> RunOp:
         assert self.weights is not None
         self.awaits_begin = False
-        refs = {"weights": self.weights}
-        if self.example_ids is not None:
-            refs["ids"] = self.example_ids
+        refs = present_refs(weights=self.weights, ids=self.example_ids)
         self._set_waiting("", now)
         return RunOp(
             "branch_forward",

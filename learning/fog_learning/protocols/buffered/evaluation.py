@@ -13,7 +13,7 @@ The classes are parts of state machines.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType, field
@@ -42,6 +42,7 @@ from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
 from fog_learning.protocols.rounds.adapted_metrics import adaptation_metrics, adaptation_ops, adapted_metric_name
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.star.trainer import FEDAVG_OPS, TrainerOps
 
 MAX_OPEN_EVALUATIONS: Final = 8
@@ -114,9 +115,9 @@ class ServerEvaluations(Struct):
         evaluation = self._answered_evaluation(answer)
         if evaluation is None or slot < evaluation.held_out or slot in evaluation.metrics_by_slot:
             return []
-        if answer.needs_full_model and slot in evaluation.sent_full_model:
-            return []
         if answer.needs_full_model:
+            if slot in evaluation.sent_full_model:
+                return []
             evaluation.sent_full_model[slot] = True
             full_call = EvaluationCall(answer.base, ModelDelivery(answer.digest, full_model=evaluation.weights))
             return [Send(task, full_call, newest=MAX_OPEN_EVALUATIONS)]
@@ -239,19 +240,19 @@ class TrainerEvaluations(Struct, omit_defaults=True):
             ):
                 return self._begin_evaluation(call, state)
             case OpCompleted(("evaluation model", *call_key), refs, metrics) if running_call := self._find_call(
-                tuple(call_key)
+                call_key
             ):
                 return self._evaluation_ops(running_call, self.follower.on_followed(refs, metrics).weights, state)
             case OpCompleted(("adapted", *call_key, steps), _, metrics) if (
-                self._find_call(tuple(call_key)) and (metric := primary_metric_value(metrics)) is not None
+                self._find_call(call_key) and (metric := primary_metric_value(metrics)) is not None
             ):
                 self.adapted_metrics[adapted_metric_name(int(steps))] = metric
-            case OpCompleted(("evaluation", *call_key), _, metrics) if running_call := self._find_call(tuple(call_key)):
+            case OpCompleted(("evaluation", *call_key), _, metrics) if running_call := self._find_call(call_key):
                 return [self._finish_with_answer(running_call, {**self.adapted_metrics, **metrics})]
-            case OpFailed(("adapted", *call_key, _), reason) if running_call := self._find_call(tuple(call_key)):
+            case OpFailed(("adapted", *call_key, _), reason) if running_call := self._find_call(call_key):
                 return [self._finish_with_answer(running_call, {}, f"adaptation failed: {reason}")]
             case OpFailed(("evaluation model" | "evaluation" as op_kind, *call_key), reason) if (
-                running_call := self._find_call(tuple(call_key))
+                running_call := self._find_call(call_key)
             ):
                 if op_kind == "evaluation model":
                     self.follower.on_follow_failed()
@@ -259,8 +260,8 @@ class TrainerEvaluations(Struct, omit_defaults=True):
                 return [self._finish_with_answer(running_call, {}, reason, needs_full_model=needs_full_model)]
         return []
 
-    def _find_call(self, call_key: tuple[str | int, ...]) -> EvaluationCall | None:
-        return next((call for call in self.running if _call_key(call) == call_key), None)
+    def _find_call(self, call_key: Sequence[str | int]) -> EvaluationCall | None:
+        return next((call for call in self.running if _call_key(call) == tuple(call_key)), None)
 
     def _begin_evaluation(self, call: EvaluationCall, state: Ref | None) -> list[Command]:
         max_kept = MAX_OPEN_EVALUATIONS - 1
@@ -281,7 +282,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         return [*cancelled, reconstruct_op]
 
     def _evaluation_ops(self, call: EvaluationCall, weights: Ref, state: Ref | None) -> list[Command]:
-        refs = {"weights": weights} if state is None else {"weights": weights, "own": state}
+        refs = present_refs(weights=weights, own=state)
         ops = self.ops or FEDAVG_OPS
         params: OpParams = {"slot": self.slot, **ops.numbers}
         adaptation_commands: list[Command] = []

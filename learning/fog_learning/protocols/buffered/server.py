@@ -59,8 +59,11 @@ from fog_learning.protocols.buffered.messages import (
 from fog_learning.protocols.buffered.sampling import ConcurrencySampler
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.op_inputs import evaluation_op
 from fog_learning.protocols.rounds.quorum_and_deadline import stale_weight
+from fog_learning.protocols.rounds.reports import BAD_UPDATE, LATE_UPDATE, TROUBLED_UPDATE, join_notes
 from fog_learning.protocols.rounds.strikes import StrikeCounter
+from fog_learning.protocols.rounds.timers import timer_commands
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, report_loss
 from fog_learning.protocols.star.messages import next_branch
 from fog_learning.strategies.commands import ServerStrategy, too_few_updates_note
@@ -353,22 +356,8 @@ class BufferServer(ServerWithChannel):
             # The flag is True if the trainer has already restarted. Joined then follows, so the trainer is kept.
             case Left(peer, False) if peer.role == "trainer":
                 self.local_rounds.remove(peer.slot)
-            case Delivered(
-                sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()
-            ) if not self._is_participant(sender):
-                return [ReportMetric("updates", 1, "bad")]
-            case Delivered(sender, EvaluationAnswer() as answer) if self.evaluations:
-                return self.evaluations.receive_answer(self.local_rounds.slot_by_task[sender], sender, answer)
-            case Delivered(sender, LocalRoundUpdate() as update) if self._is_open:
-                return self._receive_update(SlotUpdate(self.local_rounds.slot_by_task[sender], update), now)
-            case Delivered(sender, LocalRoundFailed(local_round, reason)) if self.local_rounds.record_failure(
-                self.local_rounds.slot_by_task[sender], local_round, printable(reason, 300)
-            ):
-                return [ReportMetric("updates", 1, "troubled")]  # the metric's label for a failed training
-            case Delivered(sender, FullModelRequest()) if self.channel.request_full_model(
-                self.local_rounds.slot_by_task[sender]
-            ):
-                return self._invite_slots([self.local_rounds.slot_by_task[sender]])
+            case Delivered(sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()):
+                return self._receive_message(sender, event.message, now)
             case OpCompleted(("init",), refs, metrics):
                 self.weights = self.channel.on_first_model(refs, metrics)
                 return [SaveCheckpoint(0), *self._open_round(self.local_rounds.live, now)]
@@ -377,9 +366,7 @@ class BufferServer(ServerWithChannel):
             case OpFailed(("checked", int(slot), local_round), reason) if self._is_being_checked(slot, local_round):
                 del self.unchecked[slot]
                 return self._refuse_update(slot, reason)
-            case OpCompleted(("advanced", round_number), refs, metrics) if (
-                self.aggregating_count and round_number == self.round_log.round
-            ):
+            case OpCompleted(("advanced", self.round_log.round), refs, metrics) if self.aggregating_count:
                 if metrics.get("median"):  # too few updates for the job's rule, so the op took the median
                     self.last_underfilled_round = self.round_log.round
                 if self.strategy and self.weights is not None:
@@ -387,9 +374,7 @@ class BufferServer(ServerWithChannel):
                         strategy_op(self.strategy, self.base.version, self.weights, refs, self._aggregating_updates)
                     ]
                 return self._publish_weights(refs["weights"], now)
-            case OpCompleted(("stepped", round_number), refs) if (
-                self.strategy and self.aggregating_count and round_number == self.round_log.round
-            ):
+            case OpCompleted(("stepped", self.round_log.round), refs) if self.strategy and self.aggregating_count:
                 return self._publish_weights(self.strategy.apply_step_outputs(refs), now)
             case OpCompleted((op_kind, *_)) if op_kind in SERVER_OP_DESCRIPTIONS:
                 if (weights := self.channel.on_op_completed(event)) is not None:
@@ -404,6 +389,22 @@ class BufferServer(ServerWithChannel):
                 return self.round_log.fail(
                     f"{_OP_DESCRIPTIONS[op_kind]} failed in round {self.round_log.round}: {reason}"
                 )
+        return []
+
+    def _receive_message(self, sender: str, message: object, now: float) -> list[Command]:
+        slot = self.local_rounds.slot_by_task.get(sender)
+        if slot is None or self.strikes.is_excluded(sender):
+            return [BAD_UPDATE]
+        match message:
+            case EvaluationAnswer() if self.evaluations:
+                return self.evaluations.receive_answer(slot, sender, message)
+            case LocalRoundUpdate() if self._is_open:
+                return self._receive_update(SlotUpdate(slot, message), now)
+            case LocalRoundFailed(local_round, reason):
+                if self.local_rounds.record_failure(slot, local_round, printable(reason, 300)):
+                    return [TROUBLED_UPDATE]
+            case FullModelRequest() if self.channel.request_full_model(slot):
+                return self._invite_slots([slot])
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -488,13 +489,13 @@ class BufferServer(ServerWithChannel):
                 f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): "
                 f"{self.too_stale_count}"
             )
-        notes.append(too_few_updates_note(self.aggregation, self.last_underfilled_round))
-        notes.append(self.channel.status_note())
-        if self.remote_evaluation:
-            notes.append(self.remote_evaluation.status_note)
-        if self.evaluations:
-            notes.append(self.evaluations.status_note)
-        return "; ".join(note for note in notes if note)
+        return join_notes(
+            *notes,
+            too_few_updates_note(self.aggregation, self.last_underfilled_round),
+            self.channel.status_note(),
+            self.remote_evaluation.status_note if self.remote_evaluation else "",
+            self.evaluations.status_note if self.evaluations else "",
+        )
 
     def progress(self) -> int:
         return self.round_log.displayed_round
@@ -519,9 +520,6 @@ class BufferServer(ServerWithChannel):
 
     def _describe_slot(self, slot: int) -> str:
         return f"slot {slot}"
-
-    def _is_participant(self, task: str) -> bool:
-        return task in self.local_rounds.slot_by_task and not self.strikes.is_excluded(task)
 
     def _invite_slots(self, slots: Iterable[int]) -> list[Command]:
         """Call those of these slots that have no update waiting here.
@@ -619,7 +617,7 @@ class BufferServer(ServerWithChannel):
         """Record a bad update. Its trainer tries again until its node is excluded from the job."""
         if self.strikes.record_refusal(self.local_rounds.by_slot[slot].task, reason):
             self.local_rounds.remove(slot)
-        return [ReportMetric("updates", 1, "bad"), *self._invite_slots([slot])]
+        return [BAD_UPDATE, *self._invite_slots([slot])]
 
     @property
     def _oldest_allowed_version(self) -> int:
@@ -629,7 +627,7 @@ class BufferServer(ServerWithChannel):
     def _drop_stale_update(self, slot: int) -> list[Command]:
         self.too_stale_count += 1
         self.buffer.pop(slot, None)
-        return [ReportMetric("updates", 1, "late"), *self._invite_slots([slot])]
+        return [LATE_UPDATE, *self._invite_slots([slot])]
 
     # -- rounds ----------------------------------------------------------------------------
 
@@ -649,8 +647,7 @@ class BufferServer(ServerWithChannel):
         """Open the next round, and give its model to these slots."""
         self.round_log.open()
         self.opened_at = now
-        calls = self._invite_slots(slots)
-        return calls if self._deadline_at is None else [*calls, SetTimer(self._deadline_at)]
+        return [*self._invite_slots(slots), *timer_commands(self._deadline_at)]
 
     def _drop_stale_updates(self, now: float) -> list[Command]:
         """Refuse the updates that became too stale in the buffer, before a round takes them."""
@@ -717,7 +714,6 @@ class BufferServer(ServerWithChannel):
     def _close_round(self, weights: Ref, now: float) -> list[Command]:
         """Close the round whose model is ready, save a checkpoint, and open the next round or finish the job."""
         arrivals = self._aggregating_updates
-        previous_base = self.base
         round_log = self.round_log
         record = self._round_record(arrivals, now)
         for arrival in arrivals:
@@ -728,29 +724,23 @@ class BufferServer(ServerWithChannel):
         ]
         round_number = record.round
         self.weights = weights
-        self.base = ModelVersion(round_number, next_branch(previous_base.branch, update_keys))
+        self.base = ModelVersion(round_number, next_branch(self.base.branch, update_keys))
         self.aggregating_count = 0
-        is_evaluated = round_log.is_evaluated(round_number)
-        # With `rate`, the round enters the history only once it has been evaluated.
-        close_commands = round_log.close(record, rate=is_evaluated, weights=self._model)
-        metric_commands = [
+        commands: list[Command] = [
+            # With `rate`, the round enters the history only once it has been evaluated.
+            *round_log.close(record, rate=round_log.is_evaluated(round_number), weights=self._model),
+            SaveCheckpoint(round_number),
             *report_loss(record.numbers),
             ReportMetric("staleness_rounds", record.numbers["most_staleness"]),
         ]
         evaluation_commands = self._start_evaluation(round_number, now)
-        if round_log.is_last_round:
-            self.buffer, self.unchecked = {}, {}
-            final_commands = evaluation_commands
-            if not round_log.awaits_evaluation(round_number):
-                final_commands = round_log.finish(weights)
-            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *final_commands]
-        return [
-            *close_commands,
-            SaveCheckpoint(round_number),
-            *metric_commands,
-            *self._open_round([*(arrival.slot for arrival in arrivals), *self.local_rounds.errors_by_slot], now),
-            *evaluation_commands,
-        ]
+        if not round_log.is_last_round:
+            slots = [*(arrival.slot for arrival in arrivals), *self.local_rounds.errors_by_slot]
+            return [*commands, *self._open_round(slots, now), *evaluation_commands]
+        self.buffer, self.unchecked = {}, {}
+        return commands + (
+            evaluation_commands if round_log.awaits_evaluation(round_number) else round_log.finish(weights)
+        )
 
     # -- evaluation ------------------------------------------------------------------------
 
@@ -772,7 +762,7 @@ class BufferServer(ServerWithChannel):
         if not self.round_log.awaits_evaluation(round_number):
             return []
         if not self.evaluations:
-            return [RunOp("evaluate", {"weights": self._model}, ("rated", round_number), {"round": round_number})]
+            return [evaluation_op(round_number, self._model)]
         # `digest` identifies the model of the previous evaluation, so that only the changes since then need be sent.
         model = self.channel.evaluation_model(self._model, self.evaluations.digest)
         return self.evaluations.begin(

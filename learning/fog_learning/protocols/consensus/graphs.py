@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Literal
 
 Graph = tuple[tuple[int, ...], ...]
@@ -49,12 +49,11 @@ def edges_of(graph: Graph) -> set[tuple[int, int]]:
 
 
 def full_graph(n: int) -> Graph:
-    return graph_from_edges(n, {(a, b) for a in range(n) for b in range(a + 1, n)})
+    return graph_from_edges(n, set(combinations(range(n), 2)))
 
 
 def ring_graph(n: int) -> Graph:
-    successors = ((a, (a + 1) % n) for a in range(n))
-    return graph_from_edges(n, {(min(a, b), max(a, b)) for a, b in successors if a != b})
+    return graph_from_edges(n, {(a, (a + 1) % n) for a in range(n) if n > 1})
 
 
 def geometric_graph(n: int, radius: float, seed: int) -> Graph:
@@ -64,7 +63,7 @@ def geometric_graph(n: int, radius: float, seed: int) -> Graph:
     """
     rng = random.Random(f"geometric/{seed}/{n}")
     points = [(rng.random(), rng.random()) for _ in range(n)]
-    edges = {(a, b) for a in range(n) for b in range(a + 1, n) if math.dist(points[a], points[b]) <= radius}
+    edges = {(a, b) for a, b in combinations(range(n), 2) if math.dist(points[a], points[b]) <= radius}
     return connect_components(graph_from_edges(n, edges), lambda a, b: math.dist(points[a], points[b]))
 
 
@@ -75,12 +74,8 @@ def small_world_graph(n: int, degree: int, rewire: float, seed: int) -> Graph:
     """
     neighbours_per_side = max(1, min(degree, n - 1) // 2)
     rng = random.Random(f"small_world/{seed}/{n}")
-    edges: set[tuple[int, int]] = set()
-    for step in range(1, neighbours_per_side + 1):
-        for a in range(n):
-            b = (a + step) % n
-            if a != b:
-                edges.add((min(a, b), max(a, b)))
+    pairs = ((a, (a + step) % n) for step in range(1, neighbours_per_side + 1) for a in range(n))
+    edges = {(min(a, b), max(a, b)) for a, b in pairs if a != b}
     for a, b in sorted(edges):
         if rng.random() < rewire:
             unlinked_nodes = [c for c in range(n) if c != a and (min(a, c), max(a, c)) not in edges]
@@ -190,8 +185,7 @@ def connect_components(graph: Graph, distance: Callable[[int, int], float]) -> G
     while len(parts := components(graph_from_edges(len(graph), edges))) > 1:
         largest = parts[0]
         other_nodes = [node for part in parts[1:] for node in part]
-        a, b = min(((a, b) for a in largest for b in other_nodes), key=lambda pair: (distance(*pair), pair))
-        edges.add((min(a, b), max(a, b)))
+        edges.add(min(((a, b) for a in largest for b in other_nodes), key=lambda pair: (distance(*pair), pair)))
     return graph_from_edges(len(graph), edges)
 
 

@@ -32,7 +32,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import Command, Handle, OpCompleted, OpParams, Ref, RunOp, Send
+from fog_common.runtime.machine import Command, Handle, OpCompleted, OpParams, Ref, RunOp, Send, Waiting
 from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, NonNegativeFloat, NonNegativeInts, Round, ShortStr
 from fog_learning.protocols.consensus.share_channel import PLAIN_SHARE_CHANNEL, PublicCopies, ShareChannel
 
@@ -155,7 +155,7 @@ class ConsensusState(Struct):
             for sender, shares in self.inbox.items()
         }
         self.inbox = {sender: shares for sender, shares in valid_shares.items() if shares}
-        epoch_name = "-".join(str(part) for part in epoch)
+        epoch_name = "-".join(map(str, epoch))
         output_handles = {"value": Handle(f"y-{epoch_name}"), "sent": Handle(f"s-{epoch_name}")}
         if weights_before is None:
             return [RunOp("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, output_handles)]
@@ -194,20 +194,15 @@ class ConsensusState(Struct):
                 self.sent_value = event.refs["sent"]
                 self.channel.on_op_completed(event)
                 return self._send_shares()
-            case ("mixed", iteration, *epoch) if (
-                tuple(epoch) == self.epoch and iteration == self.iteration and self.phase == "mixing"
-            ):
+            case ("mixed", self.iteration, *epoch) if tuple(epoch) == self.epoch and self.phase == "mixing":
                 self.value = event.refs["value"]
                 self.sent_value = event.refs["sent"]
                 metrics = event.numbers
                 if invalid_position := int(metrics.get("bad", 0)):
                     senders = [name for name in self.link_weights if self._current_share(name) is not None]
                     name = senders[invalid_position - 1]
-                    self.inbox[name] = [
-                        share
-                        for share in self.inbox[name]
-                        if (share.epoch, share.iteration) != (self.epoch, self.iteration)
-                    ]
+                    invalid_share = self._current_share(name)
+                    self.inbox[name] = [share for share in self.inbox[name] if share is not invalid_share]
                     self.phase = "waiting"
                     self.got_invalid_share = True
                     return []
@@ -227,6 +222,12 @@ class ConsensusState(Struct):
         if self.phase != "waiting":
             return ()
         return tuple(name for name in self.link_weights if self._current_share(name) is None)
+
+    def waiting(self, since: float, until: float | None) -> Waiting:
+        """Describe, for the job's status, whose shares are missing. Users know an iteration as a "turn"."""
+        missing, count = self.missing_neighbours(), len(self.link_weights)
+        what = f"neighbours (turn {self.iteration + 1} of {self.iterations})"
+        return Waiting(what, count - len(missing), count, missing, since, until)
 
     def stop(self) -> None:
         """Abandon the epoch and forget its values. A later epoch may still start."""
@@ -280,25 +281,17 @@ class ConsensusState(Struct):
         params |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
         if self.clip:
             params["clip"] = self.clip
-        if self.is_final and self.iteration + 1 >= self.iterations:
+        is_last_iteration = self.iteration + 1 >= self.iterations
+        if self.is_final and is_last_iteration:
             params["last"] = 1
-        return [
-            self.channel.mix_op(
-                refs,
-                ("mixed", self.iteration, *self.epoch),
-                params,
-                output_handles,
-                is_last_iteration=self.iteration + 1 >= self.iterations,
-            )
-        ]
+        tag = ("mixed", self.iteration, *self.epoch)
+        return [self.channel.mix_op(refs, tag, params, output_handles, is_last_iteration)]
 
     def _drop_used_shares(self) -> None:
         """Drop the shares of the finished iteration."""
         for sender in list(self.inbox):
             later_shares = [
-                share
-                for share in self.inbox[sender]
-                if share.epoch > self.epoch or (share.epoch == self.epoch and share.iteration > self.iteration)
+                share for share in self.inbox[sender] if (share.epoch, share.iteration) > (self.epoch, self.iteration)
             ]
             if later_shares:
                 self.inbox[sender] = later_shares
@@ -308,4 +301,4 @@ class ConsensusState(Struct):
 
 def sketch_seed(seed: int, epoch: Epoch, iteration: int) -> str:
     """Return the seed of a sketch. It differs each time, so that an unlucky projection is not repeated."""
-    return "/".join(str(part) for part in (seed, *epoch, iteration))
+    return "/".join(map(str, (seed, *epoch, iteration)))

@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Count, NonNegative, Positive
-from fog_learning.protocols.consensus.graphs import GraphKind
+from fog_learning.protocols.consensus.graphs import Graph, GraphKind, make_graph
 
 
 class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,6 +51,10 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it
     is left out, it is 0.4.
     """
+
+    def build_graph(self, n: int, seed: int) -> Graph:
+        """Return the graph for `n` members, assuming that no link is broken."""
+        return make_graph(self.graph, n, seed, self.radius, self.degree, self.rewire)
 
     def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
         """Yield the keys that have no effect with these settings, each with the reason."""

@@ -32,6 +32,7 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Handle, OpCompleted, OpParams, Ref, RunOp, Tag
 from fog_learning.job.compression_scheme import Scheme
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 
 def default_consensus_step(scheme: Scheme) -> float | None:
@@ -148,5 +149,4 @@ class PublicCopies(ShareChannel):
         return str(Scheme() if self.is_uncompressed else self.scheme)  # the default Scheme does not compress
 
     def _state_refs(self) -> dict[str, Ref]:
-        state = {"public": self.public_copy, "pull": self.disagreement}
-        return {name: ref for name, ref in state.items() if ref is not None}
+        return present_refs(public=self.public_copy, pull=self.disagreement)

@@ -11,6 +11,7 @@ from typing import Final
 from fog_common.runtime.machine import Command, Delivered, Event, Machine, OpCompleted, OpFailed, RunOp, Send
 from fog_learning.core.method import Role
 from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest, EvaluationResult
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 
 class Evaluator(Machine):
@@ -25,7 +26,7 @@ class Evaluator(Machine):
         match event:
             case Delivered(root, EvaluationRequest(request_id, round_number, weights, local_state)):
                 # The input "own" supplies the layers that are not averaged, which `weights` lacks.
-                refs = {"weights": weights} if local_state is None else {"weights": weights, "own": local_state}
+                refs = present_refs(weights=weights, own=local_state)
                 return [RunOp("evaluate", refs, (root, *request_id), {"round": round_number})]
             case OpCompleted((str(root), int(view), int(count)), _, metrics):
                 return [Send(root, EvaluationResult((view, count), metrics))]

@@ -17,6 +17,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import MAX_SPOOLED_PER_TYPE, Ref
 from fog_learning.job.sections import JobFile
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 
 class TrainingRecord(Struct, frozen=True, array_like=True):
@@ -68,8 +69,7 @@ class LearnerState(Struct):
     def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Return the state from which that training begins, as extra inputs for an op."""
         repeated_trainings = self.history[self._count_earlier(round_number, subround) :]
-        state = repeated_trainings[0].state_before if repeated_trainings else self.latest
-        return {} if state is None else {"own": state}
+        return present_refs(own=repeated_trainings[0].state_before if repeated_trainings else self.latest)
 
     def on_trained(self, outputs: Mapping[str, Ref]) -> None:
         """Hold the state that the training op has returned, until `commit`."""

@@ -16,6 +16,8 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
+from fog_common.runtime.machine import Waiting
+from fog_common.wire.clocks import earliest
 from fog_learning.job.sections import Stragglers
 
 ClosingDecision = Literal["open", "late", "close"]
@@ -107,15 +109,18 @@ class RoundClosingPolicy(Struct):
 
     def fixed_deadline_at(self) -> float | None:
         """Return the fixed deadline, or None if there is none or it has passed."""
-        return None if self.fixed_deadline_passed else fixed_deadline(self.stragglers, self.opened_at)
+        deadline_s = self.stragglers.deadline_s
+        return None if deadline_s is None or self.fixed_deadline_passed else self.opened_at + deadline_s
 
     def latest_close_at(self, received_count: int, member_count: int) -> float | None:
         """Return the time by which the round will close if no more updates arrive, or None without a deadline."""
-        times = (
-            self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None,
-            self.fixed_deadline_at(),
-        )
-        return min((deadline_at for deadline_at in times if deadline_at is not None), default=None)
+        adaptive_deadline_at = self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None
+        return earliest([adaptive_deadline_at, self.fixed_deadline_at()])
+
+    def waiting(self, what: str, received_count: int, awaited_tasks: tuple[str, ...], member_count: int) -> Waiting:
+        """Describe the wait for the answers of the open round, for the job's status."""
+        until = self.latest_close_at(received_count, member_count)
+        return Waiting(what, received_count, received_count + len(awaited_tasks), awaited_tasks, self.opened_at, until)
 
     def wake_times(self) -> tuple[float | None, float | None]:
         """Return the times at which `decide` must be called again."""
@@ -141,11 +146,6 @@ def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]
     median_s = median(recent_arrivals)
     mad_s = median([abs(value - median_s) for value in recent_arrivals])
     return median_s + max(stragglers.mad_factor * mad_s, stragglers.grace_s)
-
-
-def fixed_deadline(stragglers: Stragglers, opened_at: float) -> float | None:
-    """Return the job time from which a round closes with even one update, or None if the job sets no deadline."""
-    return None if stragglers.deadline_s is None else opened_at + stragglers.deadline_s
 
 
 def stale_weight(examples: float, age: int, exponent: float) -> float:

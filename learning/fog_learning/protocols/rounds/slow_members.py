@@ -197,8 +197,8 @@ class StragglerBackoff(Struct, omit_defaults=True):
 
     def on_joined(self, peer: Peer) -> None:
         """Clear the record of a member that has restarted. It may have crashed rather than been slow, or have moved."""
-        instance = (peer.since, peer.incarnation)
-        if peer.task in self.stragglers and self.stragglers[peer.task].departed_instance != instance:
+        straggler = self.stragglers.get(peer.task)
+        if straggler and straggler.departed_instance != (peer.since, peer.incarnation):
             self.forget(peer.task)
 
     def record_miss(self, task: str, now: float, late_rounds: int = 0) -> None:

@@ -1,10 +1,17 @@
-"""A base class for state machines that need several wake-up times, although the runtime gives each only one timer."""
+"""Helps state machines that need several wake-up times, although the runtime gives each only one timer."""
 
 from __future__ import annotations
 
 from msgspec import field
 
 from fog_common.runtime.machine import Command, Event, Machine, SetTimer, TimerFired
+from fog_common.wire.clocks import earliest
+
+
+def timer_commands(*wake_times: float | None) -> list[Command]:
+    """Return the command that sets the timer to the earliest of these times, or nothing if all are None."""
+    wake_at = earliest(wake_times)
+    return [] if wake_at is None else [SetTimer(wake_at)]
 
 
 class MultiTimerMachine(Machine, kw_only=True):
@@ -17,10 +24,10 @@ class MultiTimerMachine(Machine, kw_only=True):
         if isinstance(event, TimerFired):
             self.timer_at = None
         commands = self.handle_event(event, now)
-        times = [time for time in self.wake_times() if time is not None]
-        if times and min(times) != self.timer_at:
-            self.timer_at = min(times)
-            commands = [*commands, SetTimer(self.timer_at)]
+        wake_at = earliest(self.wake_times())
+        if wake_at is not None and wake_at != self.timer_at:
+            self.timer_at = wake_at
+            commands = [*commands, SetTimer(wake_at)]
         return commands
 
     def handle_event(self, event: Event, now: float) -> list[Command]:

@@ -25,17 +25,19 @@ from fog_common.runtime.machine import (
     OpFailed,
     OpParams,
     Ref,
-    ReportMetric,
     RunOp,
     RunOpWithArgument,
     SaveCheckpoint,
     Send,
     Waiting,
 )
+from fog_common.wire.clocks import earliest
 from fog_learning.core.evaluation.baselines import without_baselines
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 from fog_learning.protocols.secure.messages import (
     Answer,
     Attempt,
@@ -243,7 +245,7 @@ class SecureServerChannel(Struct):
         input "like". The op that adds a masked update has the tag ("secure", attempt counter, task), and the one that
         unmasks the sum has ("secure", attempt counter).
         """
-        refs = {} if template is None else {"like": template}
+        refs = present_refs(like=template)
         match event:
             case Delivered(sender, answer) if answer.attempt == self.attempt and sender in self.pending_requests:
                 return [*self._receive_answer(sender, answer, refs, now), *self._advance(now)]
@@ -292,7 +294,7 @@ class SecureServerChannel(Struct):
 
     def wake_time(self) -> float | None:
         deadlines = self.closing_policy.wake_times() if self.busy and not self.is_set_final else ()
-        return min((wake_time for wake_time in (self.retry_at, *deadlines) if wake_time is not None), default=None)
+        return earliest([self.retry_at, *deadlines])
 
     def waiting(self) -> Waiting | None:
         if self.step not in _AWAITED_BY_STEP:
@@ -358,7 +360,7 @@ class SecureServerChannel(Struct):
                     commands = [self._unmask_op(refs)]
             case (KeyRequest(), KeyOffer()) | (ShareRequest(), SealedShares()) | (UnmaskRequest(), RevealedShares()):
                 self._drop_member(task, "its answer names the wrong slots")
-                return [ReportMetric("updates", 1, "bad")]
+                return [BAD_UPDATE]
             case _:  # a second copy of its answer to an earlier step
                 return []
         del self.pending_requests[task]
@@ -518,10 +520,7 @@ class SecureServerChannel(Struct):
             "examples": sum(member.examples for member in self.members.values()),
         }
         # Copy the groups, because more shares may arrive while the op runs.
-        groups = [
-            MaskingGroup(group.keys, group.sharing_slots, group.counted_slots, dict(group.revealed_shares))
-            for group in self.groups
-        ]
+        groups = [replace(group, revealed_shares=dict(group.revealed_shares)) for group in self.groups]
         return RunOpWithArgument(
             "unmask",
             {"sum": self.sum, **refs},

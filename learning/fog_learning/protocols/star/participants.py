@@ -125,10 +125,9 @@ class TrainerPool(Struct):
         if not call.train or (self.sampler is None and not self.backoff.in_backoff(self.live)):
             self.sample = None
             return self._call_all(call, channel)
-        if self.sampler is None:
-            self.sample = {}
-            return self._call_chosen(None, call, channel) or self.call_backed_off(call, channel)
         self.sample = {}
+        if self.sampler is None:
+            return self._call_chosen(None, call, channel) or self.call_backed_off(call, channel)
         self.observations = {} if self.sampler.participation.rule.needs_measurements else UNSET
         self.sampler.open_round(call.round_number)
         if not self.sampler.participation.grants:

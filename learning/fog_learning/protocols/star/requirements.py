@@ -45,9 +45,7 @@ def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
     """Return a block's relative overhead. Autograd is skipped for a plain MLP without user code or early exits."""
     dense = all(isinstance(layer, Linear | Relu | Flatten) for block in spec.blocks for layer in block.layers)
     has_plain_loss = job.loss == "cross_entropy" and job.train.has_default_loss
-    if dense and not (spec.factory or spec.exits) and has_plain_loss:
-        return NO_AUTOGRAD_OVERHEAD
-    return 1.0
+    return NO_AUTOGRAD_OVERHEAD if dense and not (spec.factory or spec.exits) and has_plain_loss else 1.0
 
 
 def requirements(

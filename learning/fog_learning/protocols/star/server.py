@@ -31,7 +31,6 @@ from fog_common.runtime.machine import (
     RoundRecord,
     RunOp,
     SaveCheckpoint,
-    SetTimer,
     Started,
     TimerFired,
     Waiting,
@@ -48,8 +47,11 @@ from fog_learning.protocols.rounds.contributions import ContributionEstimator
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import StepChooser, pacing_metrics
+from fog_learning.protocols.rounds.op_inputs import evaluation_op
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy, stale_weight
+from fog_learning.protocols.rounds.reports import BAD_UPDATE, LATE_UPDATE, REPEATED_UPDATE, TROUBLED_UPDATE, join_notes
 from fog_learning.protocols.rounds.strikes import StrikeCounter
+from fog_learning.protocols.rounds.timers import timer_commands
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, report_loss
 from fog_learning.protocols.secure.channel import TOO_FEW_SUBJECT, AggregationFailed, AttemptAbandoned, SumUnmasked
 from fog_learning.protocols.star.messages import (
@@ -224,7 +226,7 @@ class Server(ServerWithChannel):
             case Delivered(sender, Update() | NoUpdate() as message) if not self._sender_owns_slot(
                 sender, message.slots
             ):
-                return [ReportMetric("updates", 1, "bad")]
+                return [BAD_UPDATE]
             case Delivered(_, Update() as update):
                 return self._receive_update(update, now)
             case Delivered(_, NoUpdate(round_number, slots, reason)) if (
@@ -235,8 +237,7 @@ class Server(ServerWithChannel):
                     for slot in slots
                     if slot not in self.received_slots[round_number] and self.trainers.is_chosen(slot, round_number)
                 }
-                # This metric counts unused updates by reason. "troubled" means that the trainer had an error.
-                return [ReportMetric("updates", 1, "troubled"), *self._close_if_ready(now)]
+                return [TROUBLED_UPDATE, *self._close_if_ready(now)]
             case CallAgain(task):
                 return self._repeat_call(task)
             case SumUnmasked():
@@ -251,8 +252,8 @@ class Server(ServerWithChannel):
                 self.weights = self.channel.on_first_model(refs, metrics)
                 first_checkpoint = [] if self.round else [SaveCheckpoint(0)]
                 return [*first_checkpoint, *self._open_round(now)]
-            case OpCompleted(("granted", round_number), _, metrics) if (
-                self.phase == "open" and round_number == self.round and self.trainers.awaits_grant
+            case OpCompleted(("granted", self.round), _, metrics) if (
+                self.phase == "open" and self.trainers.awaits_grant
             ):
                 return [
                     *self.trainers.call_granted(self._round_call(), self.channel, metrics),
@@ -286,8 +287,8 @@ class Server(ServerWithChannel):
             case OpFailed(("added", round_number, index, slot), reason):
                 self.tally.batches.mark_finished(int(index))
                 return self._on_add_failed(int(round_number), int(index), int(slot), reason, now)
-            case OpFailed(("mean" | "weights", round_number)) if (
-                round_number == self.round and not self.tally.late_updates and not self.tally.accepted_updates()
+            case OpFailed(("mean" | "weights", self.round)) if (
+                not self.tally.late_updates and not self.tally.accepted_updates()
             ):
                 return self._reopen_round(now)
             case OpFailed(("weights", _), reason) if self.custom_strategy:
@@ -335,15 +336,7 @@ class Server(ServerWithChannel):
                 self.closing_policy.opened_at,
             )
         member_count = len(self.trainers.called) + len(self.trainers.backed_off)
-        until = self.closing_policy.latest_close_at(received_count, member_count)
-        return Waiting(
-            "updates",
-            received_count,
-            received_count + len(awaited_tasks),
-            awaited_tasks,
-            self.closing_policy.opened_at,
-            until,
-        )
+        return self.closing_policy.waiting("updates", received_count, awaited_tasks, member_count)
 
     def on_job_changed(self, fresh: Server) -> None:
         """Turn compression on if a link has become thin. The weights become its first model, and the round reopens."""
@@ -394,21 +387,20 @@ class Server(ServerWithChannel):
             and self.round_log.awaits_evaluation(label)
         )
         rebuild_ops = self._rebuild_weights()
-        return [*rebuild_ops, self._evaluation_op(label)] if evaluates else rebuild_ops
+        return [*rebuild_ops, evaluation_op(label, self.model)] if evaluates else rebuild_ops
 
     def status_note(self) -> str:
         live = self.trainers.live
         backoff_note = self.trainers.backoff.status_note(
             live, self.strikes.node_by_task, self.stragglers, self._may_accept_late
         )
-        notes = (
+        return join_notes(
             self.strikes.status_note(),
             self.channel.status_note(live.values()),
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
-            self.remote_evaluation and self.remote_evaluation.status_note,
+            self.remote_evaluation.status_note if self.remote_evaluation else "",
             backoff_note,
         )
-        return "; ".join(note for note in notes if note)
 
     @property
     def _may_accept_late(self) -> bool:
@@ -532,10 +524,9 @@ class Server(ServerWithChannel):
         return self.channel.repeat_call(task, slot, self.trainers.call_for(slot, self._round_call()))
 
     def _timer_commands(self) -> list[Command]:
-        times = [wake_time for wake_time in self.closing_policy.wake_times() if wake_time is not None]
-        if any(update.round <= self.round for update in self.early_updates):
-            times.append(self.closing_policy.opened_at)  # at once, for `_process_early_updates`
-        return [SetTimer(min(times))] if times else []
+        has_early_update = any(update.round <= self.round for update in self.early_updates)
+        at_once = self.closing_policy.opened_at if has_early_update else None  # for `_process_early_updates`
+        return timer_commands(*self.closing_policy.wake_times(), at_once)
 
     # -- updates come ------------------------------------------------------------------
 
@@ -552,12 +543,10 @@ class Server(ServerWithChannel):
         task = self.trainers.task_by_slot[slot]
         is_late = update.round < self.round or self.phase != "open"
         if self.channel.defers_updates and task not in self.trainers.live:
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         # The weights stay on the trainer, so only the number of examples can be checked.
-        if self.channel.defers_updates and self._must_have_weights(update):
-            reason = self._refusal_reason(update)
-            if reason:
-                return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, update.round, now)]
+        if self.channel.defers_updates and self._must_have_weights(update) and (reason := self._refusal_reason(update)):
+            return self._refuse_update(slot, reason, update.round, now)
         # The round may have been waiting for this straggler (see `_expects_late_update`).
         was_expected = is_late and self.trainers.backoff.record_late_arrival(task, update.round, now)
         commands = self._process_update(update, now)
@@ -572,39 +561,38 @@ class Server(ServerWithChannel):
             return self._store_early_update(update)
         # The update is too old, or was requested before a crash from a slot that is not chosen now.
         if round_number not in self.received_slots or not self.trainers.is_chosen(slot, round_number):
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         # The update was trained from weights that the server lost in a crash.
         if round_number == self.round and not self.channel.is_current(update, self.branch, self.phase == "open"):
-            return [ReportMetric("updates", 1, "late"), *self._repeat_call(self.trainers.task_by_slot[slot])]
+            return [LATE_UPDATE, *self._repeat_call(self.trainers.task_by_slot[slot])]
         received_slots = self.received_slots[round_number]
         if slot in received_slots:
-            return [ReportMetric("updates", 1, "repeated")]
+            return [REPEATED_UPDATE]
         if self.trainers.check_garbled(slot, round_number, self.round):
             if round_number == self.round:
                 self.tally.errors_by_slot[slot] = "its update was garbled on the link"
-            return [ReportMetric("updates", 1, "troubled"), *self._close_if_ready(now)]
+            return [TROUBLED_UPDATE, *self._close_if_ready(now)]
         if self._should_drop_as_late(update):
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         must_have_weights = self._must_have_weights(update)
         if must_have_weights and (reason := self._refusal_reason(update)):
-            return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, round_number, now)]
+            return self._refuse_update(slot, reason, round_number, now)
         received_slots[slot] = True
         if round_number < self.round or self.phase != "open":
             self.closing_policy.record_arrival(now, self.round - round_number)
             may_reopen = self.phase == "averaging" and round_number == self.round
             if (self.stragglers.late == "accept" or may_reopen) and update.weights is not None:
                 self.late_updates.append(update)
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         self.closing_policy.record_arrival(now)
         self._record_arrival(update, now - self.closing_policy.opened_at)
         self.tally.errors_by_slot.pop(slot, None)
         self.tally.updates.append(ReceivedUpdate(update.slots, update.examples, update.metrics, update.evaluation))
-        add_commands: list[Command] = []
-        if update.weights is not None and must_have_weights:
-            late_commands = self._add_late_updates()
-            add_op = self._add_update_op(update, update.examples, len(self.tally.updates) - 1)
-            add_commands = [*late_commands, *self.tally.batches.add(add_op, len(self.trainers.called))]
-        return [*add_commands, *self._close_if_ready(now)]
+        if update.weights is None or not must_have_weights:
+            return self._close_if_ready(now)
+        late_ops = self._add_late_updates()
+        add_op = self._add_update_op(update, update.examples, len(self.tally.updates) - 1)
+        return [*late_ops, *self.tally.batches.add(add_op, len(self.trainers.called)), *self._close_if_ready(now)]
 
     def _refusal_reason(self, update: Update) -> str | None:
         """Return a reason to refuse an update that needs no look at its tensors, or None if there is none."""
@@ -631,7 +619,7 @@ class Server(ServerWithChannel):
         others = [other for other in self.early_updates if (other.round, other.slots) != (update.round, update.slots)]
         # There is no need to keep it if the trainer will answer the repeated call with the same update.
         if update.round > self.round + MAX_ROUNDS_AHEAD or self.channel.repeats_updates:
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         self.early_updates = [*others, update]
         return []
 
@@ -680,32 +668,27 @@ class Server(ServerWithChannel):
         They wait for the round's first on-time update, because the sum must still be empty when the checkpoint is
         saved.
         """
-        late_updates = [
-            update for update in self.late_updates if self.round - update.round <= self.stragglers.late_rounds
-        ]
-        self.late_updates = []
-        ages = [self.round - update.round for update in late_updates]
-        self.tally.max_staleness = max([self.tally.max_staleness, *ages])
-        self.tally.late_updates += [(update.round, update.slots.members, update.branch) for update in late_updates]
-        return [
-            self._add_update_op(late_update, stale_weight(late_update.examples, age, self.stragglers.staleness), -age)
-            for late_update, age in zip(late_updates, ages, strict=True)
-        ]
+        late_updates, self.late_updates = self.late_updates, []
+        ops: list[Command] = []
+        for update in late_updates:
+            if (age := self.round - update.round) <= self.stragglers.late_rounds:
+                self.tally.max_staleness = max(self.tally.max_staleness, age)
+                self.tally.late_updates.append((update.round, update.slots.members, update.branch))
+                ops.append(
+                    self._add_update_op(update, stale_weight(update.examples, age, self.stragglers.staleness), -age)
+                )
+        return ops
 
     def _on_add_failed(self, round_number: int, index: int, slot: int, reason: str, now: float) -> list[Command]:
         """Refuse an update that its op has rejected. A negative `index` says how many rounds late it was."""
         if round_number == self.round and index < 0:
-            self.tally.late_updates = [
-                (late_round, slots, branch)
-                for late_round, slots, branch in self.tally.late_updates
-                if (late_round, slots) != (round_number + index, (slot,))
-            ]
+            refused = (round_number + index, (slot,))
+            self.tally.late_updates = [key for key in self.tally.late_updates if key[:2] != refused]
         elif round_number == self.round:
             self.tally.updates[index].refusal_reason = reason
             self.tally.updates[index].weights = None
             self.received_slots[round_number].pop(slot, None)
-        update_round = round_number if index >= 0 else round_number + index
-        return [ReportMetric("updates", 1, "bad"), *self._refuse_update(slot, reason, update_round, now)]
+        return self._refuse_update(slot, reason, round_number + min(index, 0), now)
 
     def _refuse_update(self, slot: int, reason: str, round_number: int, now: float) -> list[Command]:
         """Record a refused update. After too many of them, neither this round nor a later one waits for its node."""
@@ -714,7 +697,7 @@ class Server(ServerWithChannel):
         if round_number == self.round:
             self.tally.errors_by_slot[slot] = f"its update was refused: {reason}"
             self.tally.refused_slots.append(slot)
-        return self._close_if_ready(now)
+        return [BAD_UPDATE, *self._close_if_ready(now)]
 
     # -- a round closes ----------------------------------------------------------------
 
@@ -858,37 +841,31 @@ class Server(ServerWithChannel):
         self.tally.sum = None
         record = self._account_for_round(now)
         round_number = self.round
-        is_last_round = self.round_log.is_last_round
         round_log = self.round_log
         # With federated evaluation, this round's trainers have evaluated the previous round's weights.
         previous_round_closes: list[Command] = []
         if not self.remote_evaluation:
             evaluation_commands = round_log.record_evaluation(round_number - 1, self._federated_metrics())
             previous_round_closes = [command for command in evaluation_commands if isinstance(command, CloseRound)]
-        full_record = self._extend_record(record)
-        should_evaluate = round_log.is_evaluated(round_number)
-        close_commands = [
+        commands: list[Command] = [
             *previous_round_closes,
-            *round_log.close(full_record, rate=should_evaluate, weights=self.model),
-        ]
-        metric_commands = [
+            *round_log.close(
+                self._extend_record(record), rate=round_log.is_evaluated(round_number), weights=self.model
+            ),
+            SaveCheckpoint(round_number),
             *report_loss(record.numbers),
             ReportMetric("staleness_rounds", float(self.tally.max_staleness)),
         ]
-        checkpoint_commands: list[Command] = [*close_commands, SaveCheckpoint(round_number), *metric_commands]
         if not round_log.awaits_evaluation(round_number):
-            next_commands = round_log.finish(self.model) if is_last_round else self._open_round(now)
-            return [*checkpoint_commands, *next_commands]
+            return commands + (round_log.finish(self.model) if round_log.is_last_round else self._open_round(now))
         if round_log.evaluation.where == "federated":
-            return [*checkpoint_commands, *self._open_round(now)]
-        if is_last_round:
+            return commands + self._open_round(now)
+        if round_log.is_last_round:
             self.phase = "rating"
-            commands = checkpoint_commands
         else:  # the evaluation overlaps the next round
-            commands = [*checkpoint_commands, *self._open_round(now)]
-        if self._evaluates_before_checkpoint:
-            return [self._evaluation_op(round_number), *commands]
-        return [*commands, self._evaluation_op(round_number)]
+            commands += self._open_round(now)
+        evaluation = evaluation_op(round_number, self.model)
+        return [evaluation, *commands] if self._evaluates_before_checkpoint else [*commands, evaluation]
 
     def _account_for_round(self, now: float) -> RoundRecord:
         """Tell the sampler, the channel and the hooks which updates have counted, and return the round's record."""
@@ -936,9 +913,6 @@ class Server(ServerWithChannel):
         """Return the record of the closing round. Subclasses override this to add to it."""
         return record
 
-    def _evaluation_op(self, round_number: int) -> RunOp:
-        return RunOp("evaluate", {"weights": self.model}, ("rated", round_number), {"round": round_number})
-
     def _federated_metrics(self) -> Metrics:
         """Combine the trainers' evaluations into metrics for all held-out rows."""
         evaluations = {received.slot: received.evaluation for received in self.tally.accepted_updates()}
@@ -968,8 +942,7 @@ class Server(ServerWithChannel):
         """Forget the update that a trainer held back, which is lost because the trainer has left or restarted."""
         if not self.channel.defers_updates or self.phase != "open":
             return
-        had_update = self.received_slots[self.round].pop(slot, False)
-        if had_update:
+        if self.received_slots[self.round].pop(slot, False):
             self.tally.updates = [received for received in self.tally.updates if received.slot != slot]
 
     def _reopen_without(self, dropped: dict[str, str], now: float) -> list[Command]:

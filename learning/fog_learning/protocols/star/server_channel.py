@@ -26,10 +26,8 @@ from fog_common.runtime.machine import (
     Metrics,
     Peer,
     Ref,
-    ReportMetric,
     Restored,
     Send,
-    SetTimer,
     Started,
     TimerFired,
     Waiting,
@@ -39,6 +37,8 @@ from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedS
 from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, federated_metrics
 from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
+from fog_learning.protocols.rounds.reports import BAD_UPDATE, join_notes
+from fog_learning.protocols.rounds.timers import timer_commands
 from fog_learning.protocols.secure.channel import (
     CLIPPED_COUNT_METRIC,
     AggregationFailed,
@@ -117,7 +117,7 @@ class PlainStarServerChannel(PlainServerChannel):
         `template` is the round's weights, or None if the round only evaluates.
         """
         if isinstance(event, Delivered) and isinstance(event.message, CodedUpdate):
-            return [ReportMetric("updates", 1, "bad")], []
+            return [BAD_UPDATE], []
         return [], [event]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
@@ -231,9 +231,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         self.held_digests[slot] = model.digest
         self.record_call_size([slot], None)
         answer = Send(task, CatchUp(request.calls_received, model, self.receipts.receipt_for(slot)), latest=True)
-        if model.digest == request.wanted_digest:
-            return [answer], []
-        return [answer], [CallAgain(task)]
+        return [answer], [] if model.digest == request.wanted_digest else [CallAgain(task)]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
         """Whether the update's reference model is current.
@@ -291,21 +289,17 @@ class SecureStarServerChannel:
     def _with_outcome(self, commands: list[Command], events: list[ServerEvent]) -> ReceiveResult:
         outcome = self.secure_sum.take_outcome()
         if outcome is None:
-            return [*commands, *self._timer_commands()], events
+            return [*commands, *timer_commands(self.secure_sum.wake_time())], events
         if isinstance(outcome, SumUnmasked):
             self.state.summed_metrics = outcome.metrics
         return commands, [*events, outcome]
-
-    def _timer_commands(self) -> list[Command]:
-        wake_time = self.secure_sum.wake_time()
-        return [] if wake_time is None else [SetTimer(wake_time)]
 
     def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
         members = {task: (slot, examples) for task, slot, examples in ready_trainers}
         instance = self.state.instance or (0, 0)
         last_closed_round = round_number - 1
         requests = self.secure_sum.begin_attempt(round_number, instance, last_closed_round, members, now)
-        return [*requests, *self._timer_commands()]
+        return [*requests, *timer_commands(self.secure_sum.wake_time())]
 
     def federated_evaluation(
         self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType
@@ -326,7 +320,7 @@ class SecureStarServerChannel:
         return self.inner.round_metrics | clipping
 
     def status_note(self, live: Iterable[int] = ()) -> str:
-        return "; ".join(part for part in (self.inner.status_note(live), self.secure_sum.status_note()) if part)
+        return join_notes(self.inner.status_note(live), self.secure_sum.status_note())
 
 
 Channel: TypeAlias = PlainStarServerChannel | SecureStarServerChannel

@@ -25,7 +25,6 @@ from fog_common.runtime.machine import (
     OpFailed,
     OpParams,
     Ref,
-    ReportMetric,
     Restored,
     RunOp,
     SaveCheckpoint,
@@ -43,6 +42,8 @@ from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapted_metrics import adaptation_ops, adapted_metric_name
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.local_steps import step_params, with_training_time
+from fog_learning.protocols.rounds.op_inputs import present_refs
+from fog_learning.protocols.rounds.reports import LATE_UPDATE
 from fog_learning.protocols.rounds.sampling import gain_params, reported_metrics
 from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.star.messages import AnyCall, Branch, CodedUpdate, NoUpdate, Update, branch_from_digest
@@ -278,10 +279,7 @@ class Trainer(TrainerWithChannel):
         if ready_notice := self.channel.held_update_for(call.message):
             return [Send(call.sender, ready_notice)]
         is_new_call = (
-            round_number > self.newest_round
-            or (self.server_restarted and round_number <= self.newest_round)
-            or is_on_new_branch
-            or not call.message.train
+            round_number > self.newest_round or self.server_restarted or is_on_new_branch or not call.message.train
         )
         if not is_new_call or (self._is_running_round(round_number) and not is_on_new_branch):
             return []
@@ -321,18 +319,19 @@ class Trainer(TrainerWithChannel):
 
     def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
         round_number = call.message.round_number
-        ops = self.ops or FEDAVG_OPS
-        inputs: dict[str, Ref] = {"weights": model}
         self.state_in_use = self.state_before_round(round_number)
-        if self.state_in_use is not None:
-            inputs["own"] = self.state_in_use
+        inputs = present_refs(weights=model, own=self.state_in_use)
         commands: list[Command] = []
         if not call.message.train:
             commands = adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
         if call.message.evaluate or not call.message.train:
             # A call without training evaluates the job's result, for which differential privacy reserves some budget.
             final_params = {} if call.message.train else {FINAL_EVALUATION_PARAM: 1}
-            commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
+            commands.append(
+                RunOp(
+                    (self.ops or FEDAVG_OPS).rate, inputs, ("scored", round_number), {**self._op_params, **final_params}
+                )
+            )
         if call.message.train:
             # The channel may decide to send only what compression has left out of earlier updates, without training.
             # `up_scheme` is the codec that the call asks for in place of the job's.
@@ -367,28 +366,19 @@ class Trainer(TrainerWithChannel):
     def _on_evaluated(self, metrics: Metrics, now: float) -> list[Command]:
         assert self.current_call is not None
         self.evaluation_metrics = {**self.evaluation_metrics, **metrics}
-        if self.current_call.message.train:
+        call = self.current_call.message
+        if call.train:
             return []
-        update = Update(
-            round=self.current_call.message.round_number,
-            weights=None,
-            examples=0,
-            slots=Slots.of(self.slot),
-            metrics={},
-            branch=self.current_call.message.branch,
-            evaluation=self.evaluation_metrics,
-        )
+        update = Update(call.round_number, None, 0, Slots.of(self.slot), {}, call.branch, self.evaluation_metrics)
         # With `latest`, a newer message of the same type replaces this one if it is still waiting to be delivered.
         answer = Send(self.current_call.sender, self.channel.prepare_update(update), latest=True)
         return [answer, *self._begin_next_call(now)]
 
     def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         assert self.current_call is not None
-        round_number = self.current_call.message.round_number
-        sender = self.current_call.sender
-        branch = self.current_call.message.branch
+        sender, call = self.current_call.sender, self.current_call.message
+        round_number, branch = call.round_number, call.branch
         self._commit_local_state(round_number, branch, refs.get("own"))
-        call = self.current_call.message
         examples = int(metrics["examples"])
         weights = refs["weights"] if examples else None
         if weights:
@@ -414,7 +404,7 @@ class Trainer(TrainerWithChannel):
         has_moved_on = next_call_commands and (self.newest_round, self.branch) != (round_number, branch)
         if self.late_policy == "drop" and has_moved_on:
             # The round has closed or has restarted from other weights, so the update would not count.
-            return [ReportMetric("updates", 1, "late"), *next_call_commands]
+            return [LATE_UPDATE, *next_call_commands]
         keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
         if self._is_repeatable and call.model == CONSUMED:
             # With `once`, the large update is sent without being hashed or stored.
@@ -457,15 +447,13 @@ class Trainer(TrainerWithChannel):
     def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
         assert self.current_call is not None
         round_number = self.current_call.message.round_number
-        sender = self.current_call.sender
         activity = _OP_DESCRIPTIONS.get(op_kind, op_kind)
         no_update = NoUpdate(round_number, Slots.of(self.slot), f"{activity} failed: {reason}")
-        error_message = Send(sender, no_update, latest=True)
         self.newest_round = round_number - 1  # another call of this round tries again
         return [
             Cancel(("trained", round_number)),
             *self.channel.cancel_round(round_number),
-            error_message,
+            Send(self.current_call.sender, no_update, latest=True),
             *self._begin_next_call(now),
         ]
 
@@ -485,20 +473,13 @@ class Trainer(TrainerWithChannel):
         """
         assert self.current_call is not None
         sent.evaluation = self.evaluation_metrics
-        is_late = sent.status == "returned" and self.next_call is not None
-        send_or_count: Command
-        if is_late:
-            send_or_count = ReportMetric("updates", 1, "late")
-        else:
+        send_or_count: Command = LATE_UPDATE
+        if sent.status != "returned" or self.next_call is None:
             update = self._coded_update(sent)
             send_or_count = Send(self.current_call.sender, update, newest=self._next_queue_length(sent.round))
         next_call_commands = self._begin_next_call(now)
-        return [
-            SaveCheckpoint(self._checkpoint_label(sent.round)),
-            send_or_count,
-            *self.channel.metric_commands(sent.metrics),
-            *next_call_commands,
-        ]
+        checkpoint = SaveCheckpoint(self._checkpoint_label(sent.round))
+        return [checkpoint, send_or_count, *self.channel.metric_commands(sent.metrics), *next_call_commands]
 
     def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
         slots = Slots.of(self.slot)

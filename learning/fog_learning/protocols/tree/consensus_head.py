@@ -39,7 +39,6 @@ from fog_learning.protocols.consensus.graphs import (
     edges_of,
     full_graph,
     iterations_needed,
-    make_graph,
     metropolis_weights,
     remove_edges,
     second_eigenvalue,
@@ -109,11 +108,6 @@ class ConsensusLeader(Struct):
 
     # -- graphs ----------------------------------------------------------------------------
 
-    def build_graph(self, n: int) -> Graph:
-        """Return the job's graph for `n` members, assuming that no link is broken."""
-        settings = self.settings
-        return make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
-
     def iterations_for(self, graph: Graph) -> int:
         """Return how many iterations the job's settings give for this graph. With `auto` it is an estimate.
 
@@ -168,7 +162,7 @@ class ConsensusLeader(Struct):
             share_s: The seconds that it takes to send one value to a neighbour.
         """
         names = list(examples)
-        graph = self.build_graph(len(names))
+        graph = self.settings.build_graph(len(names), self.seed)
         broken_edges = self._broken_edges(names)
         self.component_by_member = UNSET
         if self.contacts is not UNSET:
@@ -343,16 +337,14 @@ class ConsensusLeader(Struct):
 
     def _request_slices(self, slice_indices: list[int], round_number: int) -> list[Command]:
         slice_count = len(self.slice_senders)
-        self.slice_senders.update(
-            zip(slice_indices, self._choose_senders(slice_indices, slice_count, round_number), strict=True)
-        )
+        senders = self._choose_senders(slice_indices, slice_count, round_number)
         commands: list[Command] = []
-        for slice_index in slice_indices:
+        for slice_index, sender in zip(slice_indices, senders, strict=True):
+            self.slice_senders[slice_index] = sender
             if self.component_by_member:
-                request = ResultRequest(self.epoch)
+                commands.append(Send(sender, ResultRequest(self.epoch)))
             else:
-                request = ResultRequest(self.epoch, slice_index, slice_count)
-            commands.append(Send(self.slice_senders[slice_index], request))
+                commands.append(Send(sender, ResultRequest(self.epoch, slice_index, slice_count)))
         return commands
 
     def _choose_senders(self, slice_indices: Iterable[int], slice_count: int, round_number: int) -> Iterator[str]:

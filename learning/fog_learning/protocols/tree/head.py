@@ -37,10 +37,12 @@ from fog_common.runtime.machine import (
     TimerFired,
     Waiting,
 )
+from fog_common.wire.clocks import earliest
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
+from fog_learning.protocols.rounds.reports import LATE_UPDATE, REPEATED_UPDATE, TROUBLED_UPDATE, join_notes
 from fog_learning.protocols.rounds.slow_members import StragglerBackoff
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.secure.channel import (
@@ -240,10 +242,9 @@ class ClusterHead(Struct):
         parent_lineage = self.call_state.lineage[: -len(self.own_lineage)]
         self.call_state.set_lineage((*parent_lineage, *self.own_lineage))
         self.answers = {}
-        new_member_calls = self._call_more_members(new_members) if new_members else []
+        new_member_calls = self._call_more_members(new_members)
         # This includes the members that were awaited in the checkpoint and have returned.
-        other_missing = tuple(name for name in self.missing_members() if name not in new_members)
-        return [*new_member_calls, *self._call_unreached(other_missing), *self._close_if_ready(now)]
+        return [*new_member_calls, *self._call_unreached(but=new_members), *self._close_if_ready(now)]
 
     def on_tree_changed(self, tasks: tuple[Peer, ...], member_peers: Collection[Peer], now: float) -> None:
         """Drop the open round and adopt the members of a new tree. The next round awaits heads not yet live."""
@@ -272,7 +273,7 @@ class ClusterHead(Struct):
         if self.phase != "gathering" or lineage <= self.call_state.lineage:
             return []
         self.call_state.set_lineage(lineage)
-        return self._call_unreached(self.missing_members())
+        return self._call_unreached()
 
     def on_joined(self, peer: Peer, now: float) -> list[Command]:
         """Admit a new member, or a restarted one, which has lost its consensus state but still has its input."""
@@ -308,9 +309,9 @@ class ClusterHead(Struct):
         if name in self.called_members:
             # Its old instance may not have relayed the weights.
             if self.phase == "gathering" and self.call_state.is_relay(name):
-                return [*recovery_commands, *self._call_unreached(self.missing_members())]
+                return [*recovery_commands, *self._call_unreached()]
             return recovery_commands if name in self.answers else [*recovery_commands, *self._send_call((name,))]
-        if may_be_unsampled and any(other in self.children for other in self.called_members):
+        if may_be_unsampled and self._live_called:
             return recovery_commands
         if not self.backoff.select([name]):
             eligible = self.call_state.cohort.filter_eligible([name], self.children)
@@ -343,16 +344,12 @@ class ClusterHead(Struct):
 
     def wake_time(self) -> float | None:
         """Return the job time at which the owner must call `on_timer`, or None if no timer is needed."""
-        head_deadlines: list[float] = []
-        if self.phase == "gathering":
-            head_deadlines = [
-                until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()
-            ]
         adaptive_deadline_at, fixed_deadline_at = self.closing_policy.wake_times()
-        if self.phase != "gathering":
-            fixed_deadline_at = None
-        times = [*head_deadlines, adaptive_deadline_at, fixed_deadline_at, self.channel.wake_time()]
-        return min((wake_at for wake_at in times if wake_at is not None), default=None)
+        times = [adaptive_deadline_at, self.channel.wake_time()]
+        if self.phase == "gathering":
+            times.append(fixed_deadline_at)
+            times += [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()]
+        return earliest(times)
 
     def _on_instance_lost(self, name: str, now: float) -> list[Command]:
         """Continue the round after a member's instance has gone."""
@@ -366,7 +363,7 @@ class ClusterHead(Struct):
             return slice_requests if self.consensus.is_result_available else self._restart_consensus_without(name, now)
         if self.phase != "gathering":
             return []
-        calls = self._call_unreached(self.missing_members()) if self.call_state.is_relay(name) else []
+        calls = self._call_unreached() if self.call_state.is_relay(name) else []
         return [*calls, *self._close_if_ready(now)]
 
     def _call_more_members(self, names: tuple[str, ...]) -> list[Command]:
@@ -378,7 +375,7 @@ class ClusterHead(Struct):
         names = self.call_state.cohort.filter_eligible(names, self.children)
         if not names:
             return []
-        sites = {self.children[name].site for name in self.called_members if name in self.children}
+        sites = {self.children[name].site for name in self._live_called}
         if self.call_state.d2d and self.answers:
             names = tuple(name for name in names if self.children[name].site in sites)
         self.backoff.recall(names)
@@ -389,14 +386,15 @@ class ClusterHead(Struct):
             self._choose_mode()
         if self.call_state.d2d != was_d2d:
             self.call_state.holders = ()
-            names = tuple(name for name in self.called_members if name in self.children)
+            names = self._live_called
         return self._send_call(names)
 
     def _send_call(self, names: tuple[str, ...]) -> list[Command]:
         return self.call_state.send_call(names, self.children, self._inner_channel, self.intake.subtrees)
 
-    def _call_unreached(self, missing: Iterable[str]) -> list[Command]:
-        """Send the Call to those of the `missing` members that may not have received it."""
+    def _call_unreached(self, but: Collection[str] = ()) -> list[Command]:
+        """Send the Call to the missing members that may not have received it, apart from those in `but`."""
+        missing = [name for name in self.missing_members() if name not in but]
         return self._send_call(self.call_state.unreached_members(missing, self.children))
 
     def _resend_call(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
@@ -462,12 +460,17 @@ class ClusterHead(Struct):
             self.backoff.recall(chosen)
         self.backed_off = tuple(self.backoff.left_out(chosen))
         self.called_members = tuple(name for name in chosen if name not in self.backed_off)
-        names = tuple(name for name in self.called_members if name in self.children)
+        names = self._live_called
         self._choose_mode()
         self.closing_policy.open(now, len(self.children), len(names))
         if self.call_state.d2d and self.call_state.downlink == "relay" and names:
             names = with_random_first(names, f"first/{self.seed}/{self.task_id}/{round_number}")
         return self._send_call(names)
+
+    @property
+    def _live_called(self) -> tuple[str, ...]:
+        """The called members that are live."""
+        return tuple(name for name in self.called_members if name in self.children)
 
     @property
     def _model_bytes(self) -> int:
@@ -486,7 +489,7 @@ class ClusterHead(Struct):
         if call_state.evaluate == "only":  # nothing is averaged
             call_state.d2d = False
             return
-        members = [self.children[name] for name in self.called_members if name in self.children]
+        members = [self.children[name] for name in self._live_called]
         call_state.d2d = self.mode_chooser.should_use_d2d(
             len(self.called_members), members, self.consensus, size_bytes, relay=call_state.downlink == "relay"
         )
@@ -521,19 +524,17 @@ class ClusterHead(Struct):
             case NoUpdate(round_number, lineage, reason) if call_state.matches(round_number, lineage):
                 if self._is_in_consensus(sender):
                     return self._on_member_error(sender, reason, now)
-            case ConsensusDone(epoch) if (
-                epoch == consensus.epoch and self._is_in_consensus(sender) and message.iteration >= consensus.iterations
+            case ConsensusDone(consensus.epoch) if (
+                self._is_in_consensus(sender) and message.iteration >= consensus.iterations
             ):
                 if consensus.record_done(sender, message):
                     self.phase = "judging"
                     return consensus.measure_error(call_state.template, self.excluded_blocks)
-            case ConsensusStalled(epoch, missing) if epoch == consensus.epoch and self._is_in_consensus(sender):
+            case ConsensusStalled(consensus.epoch, missing) if self._is_in_consensus(sender):
                 consensus.break_links(sender, missing)
                 return [ReportMetric("broken_links", len(missing)), *self._start_consensus(now)]
-            case MemberUpdate(epoch=epoch) if (
-                epoch == consensus.epoch
-                and self.phase == "pulling"
-                and consensus.was_asked_for(sender, message.slice_index, message.slice_count)
+            case MemberUpdate(epoch=consensus.epoch) if self.phase == "pulling" and consensus.was_asked_for(
+                sender, message.slice_index, message.slice_count
             ):
                 components = consensus.component_by_member
                 slice_index = components[sender] if components else message.slice_index
@@ -567,22 +568,20 @@ class ClusterHead(Struct):
         call_state = self.call_state
         if sender not in self.children and self.channel.is_masked(message.slots):
             return []
-        if message.round_number < call_state.round_number or self.phase not in ("gathering", "agreeing"):
+        is_open = self.phase in ("gathering", "agreeing")
+        if message.round_number < call_state.round_number or not is_open:
             self.backoff.record_late_arrival(sender, message.round_number, now)
         if not call_state.matches(message.round_number, message.lineage) or sender not in self.called_members:
-            return [ReportMetric("updates", 1, "late")]
+            return [LATE_UPDATE]
         is_training_round = call_state.evaluate != "only"
         # An answer of the wrong kind belongs to a call from before the switch between vertical and d2d.
         if isinstance(message, Ready) != self._answers_with_ready(sender):
-            is_awaited = self.phase in ("gathering", "agreeing") and sender not in self.answers
-            return self._resend_call([sender]) if is_awaited else []
+            return self._resend_call([sender]) if is_open and sender not in self.answers else []
         call_state.add_holder(sender)
         if sender in self.answers:
-            return [ReportMetric("updates", 1, "repeated")]
-        if self.phase not in ("gathering", "agreeing"):
-            return [ReportMetric("updates", 1, "late")]
-        if is_training_round and self.intake.is_outdated(message):
-            return [ReportMetric("updates", 1, "late")]
+            return [REPEATED_UPDATE]
+        if not is_open or (is_training_round and self.intake.is_outdated(message)):
+            return [LATE_UPDATE]
         reason = self.intake.refusal_reason(sender, message, self.children, self.answers, self.missing_members())
         # An empty reason means that the answer is held back, because another member may claim the same slots.
         if reason is not None:
@@ -613,7 +612,7 @@ class ClusterHead(Struct):
         self.errors_by_member[name] = reason
         self.answers.pop(name, None)
         commands = self._start_consensus(now) if self._is_in_consensus(name) else self._close_if_ready(now)
-        return [ReportMetric("updates", 1, "troubled"), *commands]
+        return [TROUBLED_UPDATE, *commands]
 
     def _refuse_update(self, name: str, reason: str, now: float) -> list[Command]:
         is_excluded = self.intake.record_refusal(name, reason)
@@ -652,25 +651,21 @@ class ClusterHead(Struct):
             return self._receive_answer(*resolved_dispute, now)
         backed_off = tuple(name for name in self.backed_off if name in self.children)
         # Members in back-off are counted, so that backing off does not lower the quorum.
-        member_count = sum(1 for name in self.called_members if name in self.children) + len(backed_off)
+        member_count = len(self._live_called) + len(backed_off)
         all_answered = not self.missing_members()
         needs_backed_off = all_answered and backed_off and not self._has_enough_answers(member_count)
-        if needs_backed_off:
-            calls = self._call_more_members(backed_off)
-            if calls:
-                return calls
+        if needs_backed_off and (calls := self._call_more_members(backed_off)):
+            return calls
         if self.closing_policy.decide(now, len(self.answers), member_count, all_answered) != "open":
             return self._close_round(now)
         if not all_answered:
             return []
         failed_members = sorted(self.errors_by_member.keys() - set(self.intake.refused_members))
         if failed_members:
-            self.phase = "idle"
-            self.failure_reason = f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}"
+            self._fail_round(f"{failed_members[0]}: {self.errors_by_member[failed_members[0]]}")
             return []
         # If all members chosen for this round are gone, call the others.
-        uncalled_members = tuple(name for name in self.children if name not in self.called_members)
-        return self._call_more_members(uncalled_members) if uncalled_members else []
+        return self._call_more_members(tuple(name for name in self.children if name not in self.called_members))
 
     def _has_enough_answers(self, member_count: int) -> bool:
         """Whether the round can close without the members in back-off."""
@@ -706,8 +701,7 @@ class ClusterHead(Struct):
         if not self._has_usable_answers():
             if self.errors_by_member and not self.missing_members():
                 name = min(self.errors_by_member)
-                self.phase = "idle"
-                self.failure_reason = f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}"
+                self._fail_round(f"too few {TOO_FEW_SUBJECT}: {name}: {self.errors_by_member[name]}")
             return []
         self.answers = {name: answer for name, answer in self.answers.items() if name not in masked}
         self._record_attendance(self.answers, now)
@@ -727,13 +721,13 @@ class ClusterHead(Struct):
         """Continue after an op. `event.refs` holds its output tensors, and `event.numbers` its metrics."""
         awaits_result = self.phase in ("averaging", "joining")
         match event.tag:
-            case ("mean" | "joined", _, open_count) if open_count == self.open_count and awaits_result:
+            case ("mean" | "joined", _, self.open_count) if awaits_result:
                 self.size_bytes = int(event.numbers.get("bytes", self.size_bytes))
                 # With too few updates for the job's aggregation rule, the op takes their median.
                 if event.numbers.get("median"):
                     self.intake.last_underfilled_round = self.call_state.round_number
                 self._finish_round(event.refs.get("weights") or self.consensus.slices[0])
-            case tag if tag == self.consensus.error_op_tag and self.phase == "judging":
+            case self.consensus.error_op_tag if self.phase == "judging":
                 self.consensus.error = event.numbers["error"]
                 self.consensus.error_metrics = event.numbers
                 return self._on_error_measured()
@@ -747,32 +741,34 @@ class ClusterHead(Struct):
         the result of one connected component of the members.
         """
         match event.tag:
-            case ("added", _, open_count, str() as name) if open_count == self.open_count:
+            case ("added", _, self.open_count, str() as name):
                 return self._refuse_update(name, event.why, now)
             # Every update was refused.
-            case ("mean", _, open_count) if open_count == self.open_count and not self.answers:
+            case ("mean", _, self.open_count) if not self.answers:
                 self.phase = "gathering"
                 return self._close_if_ready(now)
             case ("part", str() as name, *epoch) if tuple(epoch) == self.consensus.epoch and self.phase == "joining":
                 self.phase = "agreeing"
                 self.open_count += 1
                 return self._refuse_update(name, event.why, now)
-            case ("joined", round_number, open_count) if open_count == self.open_count and self.phase == "joining":
+            case ("joined", round_number, self.open_count) if self.phase == "joining":
                 # Ask one member for the full result, so that a wrong result can be traced to its sender.
                 if len(self.consensus.slice_senders) > 1 and not self.consensus.component_by_member:
                     self.phase = "pulling"
                     return self.consensus.request_result(int(round_number), from_one_member=True)
                 self.phase = "agreeing"
                 return self._refuse_update(self.consensus.slice_senders[0], event.why, now)
-            case ("mean", _, open_count) if open_count == self.open_count:
-                self.phase = "idle"
-                self.failure_reason = f"averaging failed in round {self.call_state.round_number}: {event.why}"
+            case ("mean", _, self.open_count):
+                self._fail_round(f"averaging failed in round {self.call_state.round_number}: {event.why}")
             case ("spread", _, *epoch) if tuple(epoch) == self.consensus.epoch:
-                self.phase = "idle"
-                self.failure_reason = (
+                self._fail_round(
                     f"measuring the consensus error failed in round {self.call_state.round_number}: {event.why}"
                 )
         return []
+
+    def _fail_round(self, reason: str) -> None:
+        self.phase = "idle"
+        self.failure_reason = reason
 
     def _finish_round(self, weights: Ref) -> None:
         d2d = self.call_state.d2d
@@ -816,8 +812,7 @@ class ClusterHead(Struct):
             case AttemptAbandoned(dropped):
                 commands += self._gather_again(dropped, now)
             case AggregationFailed(reason):
-                self.phase = "idle"
-                self.failure_reason = f"secure aggregation failed: {reason}"
+                self._fail_round(f"secure aggregation failed: {reason}")
         return commands
 
     def _masked_answers(self) -> dict[str, MemberInput]:
@@ -875,10 +870,8 @@ class ClusterHead(Struct):
         examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
         if not examples:
             # Members that answered too late are called again.
-            self.phase = "gathering"
-            self.answers = {}
             self.call_state.holders = ()
-            return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
+            return self._gather_live_members(now)
         self.phase = "agreeing"
         neighbour_transfer_s = (
             self.mode_chooser.costs.d2d_latency_s + self._model_bytes / self.mode_chooser.costs.d2d_bytes_s
@@ -896,9 +889,13 @@ class ClusterHead(Struct):
         """Restart the consensus after losing a member. If it heads a cluster, first wait for its replacement."""
         if name not in self.awaited_heads.deadlines:
             return self._start_consensus(now)
+        return self._gather_live_members(now)
+
+    def _gather_live_members(self, now: float) -> list[Command]:
+        """Return from a consensus to gathering, without the answers of lost members."""
         self.phase = "gathering"
-        self.answers = {other: answer for other, answer in self.answers.items() if other in self.children}
-        return [*self._call_unreached(self.missing_members()), *self._close_if_ready(now)]
+        self.answers = {name: answer for name, answer in self.answers.items() if name in self.children}
+        return [*self._call_unreached(), *self._close_if_ready(now)]
 
     def _on_error_measured(self) -> list[Command]:
         if extend_commands := self.consensus.add_iterations_if_needed():
@@ -917,38 +914,25 @@ class ClusterHead(Struct):
         backoff_note = self.backoff.status_note(
             self.children, self.intake.strikes.node_by_task, self.closing_policy.stragglers, may_accept_late=False
         )
-        notes = (
+        return join_notes(
             mode_note,
             self.channel.status_note(),
             self.intake.status_note(),
             backoff_note,
             self.channel.problem_note(),
         )
-        return "; ".join(filter(None, notes))
 
     def waiting(self) -> Waiting | None:
         """Describe what the round is waiting for, for the job's status."""
-        waiting = self.channel.waiting(
-            self.is_stalled(), len(self.answers), self.empty_members, self.closing_policy.opened_at
-        )
-        if waiting:
+        since = self.closing_policy.opened_at
+        if waiting := self.channel.waiting(self.is_stalled(), len(self.answers), self.empty_members, since):
             return waiting
-        match self.phase:
-            case "gathering" if not self.missing_members() and not self.answers:
-                return Waiting("members", 0, 1, (), self.closing_policy.opened_at)
-            case "gathering":
-                awaited_tasks = self.missing_members()
-                received_count = len(self.answers)
-                description = "ready members" if self.call_state.d2d else "updates"
-                until = self.closing_policy.latest_close_at(received_count, received_count + len(awaited_tasks))
-                return Waiting(
-                    description,
-                    received_count,
-                    received_count + len(awaited_tasks),
-                    awaited_tasks,
-                    self.closing_policy.opened_at,
-                    until,
-                )
-            case "agreeing" | "pulling":
-                return self.consensus.waiting(self.phase == "pulling", self.closing_policy.opened_at)
-        return None
+        if self.phase in ("agreeing", "pulling"):
+            return self.consensus.waiting(self.phase == "pulling", since)
+        if self.phase != "gathering":
+            return None
+        missing = self.missing_members()
+        if not missing and not self.answers:
+            return Waiting("members", 0, 1, (), since)
+        what = "ready members" if self.call_state.d2d else "updates"
+        return self.closing_policy.waiting(what, len(self.answers), missing, len(self.answers) + len(missing))

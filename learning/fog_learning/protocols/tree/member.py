@@ -190,7 +190,6 @@ class ClusterMember(Struct):
         if self.call is None or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
             # `base` is a full model for a member that lacks some layers. Only `weights` is needed for relaying.
             self.call = replace(call, relay_to=(), base=None)
-            self.head = call.head
         due_relays = [
             request
             for request in self.pending_relays
@@ -280,7 +279,7 @@ class ClusterMember(Struct):
     def decline_duplicate(self, call: Call) -> list[Command]:
         """Tell the head that another cluster already has this node's input to the round."""
         reason = f"its part of round {call.root_round} is with {self.input_sent_to}"
-        return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
+        return [call.decline(reason, is_empty=True)]
 
     def send_input(self, call: Call) -> list[Command]:
         """Answer the call with the stored input. This is repeated if the head restarts or did not receive it.
@@ -337,7 +336,7 @@ class ClusterMember(Struct):
                     epoch, link_weights, iterations, self.weights, self.examples, max_examples
                 )
                 return self._after_consensus_step(commands, now)
-            case ExtendConsensus(epoch, iterations) if epoch == self.consensus.epoch:
+            case ExtendConsensus(self.consensus.epoch, iterations):
                 return self._after_consensus_step(self.consensus.extend(iterations), now)
             case ResultRequest(epoch, slice_index, slice_count) if (
                 epoch == self.consensus.epoch and self.consensus.phase == "settled" and self.consensus.value is not None
@@ -366,9 +365,7 @@ class ClusterMember(Struct):
         match event.tag:
             case ("paired" | "mixed", *_):
                 return self._after_consensus_step(self.consensus.on_op_completed(event), now)
-            case ("sketched", iteration, *epoch) if (
-                tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration
-            ):
+            case ("sketched", self.consensus.iteration, *epoch) if tuple(epoch) == self.consensus.epoch:
                 exact = event.numbers.get("exact", 0.0) == 1.0  # the sketch is the value itself, not a projection
                 consensus = self.consensus
                 done = ConsensusDone(consensus.epoch, consensus.iteration, consensus.mass, event.refs["sketch"], exact)
@@ -408,20 +405,7 @@ class ClusterMember(Struct):
         return [Send(self.head, ConsensusStalled(self.consensus.epoch, missing))] if missing else []
 
     def waiting(self, now: float) -> Waiting | None:
-        """Describe, for the job's status, whose shares are missing. Users know an iteration as a "turn"."""
-        consensus = self.consensus
-        if consensus.phase != "waiting":
-            return None
-        missing = consensus.missing_neighbours()
-        # `link_weights` has the mixing weight of each neighbour.
-        received_count = len(consensus.link_weights) - len(missing)
-        return Waiting(
-            f"neighbours (turn {consensus.iteration + 1} of {consensus.iterations})",
-            received_count,
-            len(consensus.link_weights),
-            missing,
-            until=self.stall_deadline_at,
-        )
+        return self.consensus.waiting(0.0, self.stall_deadline_at) if self.consensus.phase == "waiting" else None
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
         """Set the stall timer while the consensus waits for shares, and start the sketch after its last iteration."""

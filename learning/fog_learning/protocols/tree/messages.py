@@ -21,7 +21,7 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.runtime.machine import CatchUpMessage, ExpiringMessage, Metrics, Peer, Ref
+from fog_common.runtime.machine import CatchUpMessage, ExpiringMessage, Metrics, Peer, Ref, Send
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.types import (
@@ -98,6 +98,10 @@ class Call(Struct, frozen=True, tag="Call"):
     """Asks the trainers to evaluate `weights`, either before they train (`first`) or instead of training (`only`)."""
     steps: Steps | UnsetType = UNSET
     """With `local_steps: auto`, the number of optimiser steps that the root has chosen."""
+
+    def decline(self, reason: str, is_empty: bool = False) -> Send:
+        """Return the answer that the member has no input. It makes an earlier, undelivered NoUpdate obsolete."""
+        return Send(self.head, NoUpdate(self.round_number, self.lineage, reason, is_empty), latest=True)
 
 
 class RelayRequest(Struct, frozen=True, tag="Pass"):

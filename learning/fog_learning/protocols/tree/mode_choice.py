@@ -49,8 +49,7 @@ class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
 
 def apply_known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
     """Return `costs` with the uplink values replaced by the slowest and most expensive of the known `links`."""
-    link_rates = (link.bandwidth_bytes_s or 0.0 for link in links)
-    rates = [rate for rate in link_rates if rate > 0.0]
+    rates = [rate for link in links if (rate := link.bandwidth_bytes_s or 0.0) > 0.0]
     max_rtt_s = max((link.rtt_s or 0.0 for link in links), default=0.0)
     max_j_per_byte = max((link.byte_j or 0.0 for link in links), default=0.0)
     overrides: dict[str, float] = {"up_bytes_s": min(rates)} if rates else {}
@@ -112,8 +111,8 @@ def compare_modes(
     """
     size = size_bytes or DEFAULT_MODEL_BYTES
     member_count = len(graph)
-    directed_links = sum(len(neighbours) for neighbours in graph)
-    max_degree = max((len(neighbours) for neighbours in graph), default=0)
+    directed_links = sum(map(len, graph))
+    max_degree = max(map(len, graph), default=0)
     vertical_up_bytes = 2 * member_count * size
     d2d_downloads = 1 if relay else member_count
     d2d_up_bytes = (d2d_downloads + 1) * size
@@ -171,7 +170,7 @@ class ModeChooser(Struct):
             d2d = False
             self.reason = "fewer than two members"
         else:
-            graph = consensus.build_graph(called_count)
+            graph = consensus.settings.build_graph(called_count, consensus.seed)
             # With `uplink: diversity`, each member uploads a different slice of the result. Otherwise one uploads all.
             slices = called_count if consensus.uplink == "diversity" else 1
             costs = apply_known_links(self.costs, [member.link for member in members])

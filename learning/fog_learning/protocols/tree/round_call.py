@@ -50,7 +50,7 @@ class Cohort(Struct, frozen=True):
             name: {slot: gains[slot] for slot in member_slots if slot in gains} for name, member_slots in slots.items()
         }
         non_empty_gains = {name: member_gains for name, member_gains in gains_by_member.items() if member_gains}
-        return Cohort(self.fraction, self.chosen_slots, self.slots_by_member, non_empty_gains)
+        return replace(self, gains=non_empty_gains)
 
     def gains_of(self, name: str) -> dict[int, float] | UnsetType:
         return UNSET if self.gains is UNSET else self.gains.get(name, UNSET)
@@ -268,10 +268,11 @@ class CallState(Struct):
         for name in direct_targets:
             self.add_holder(name)
         commands += channel.send_calls({name: self.call_for(name) for name in direct_targets}, children, subtrees)
-        relayed = {
-            name: replace(self.call_for(name), is_relayed=True) for name in names if name in self.relay_by_member
-        }
-        return [*commands, *(Send(name, call, latest=True, defer_s=self.defer_s) for name, call in relayed.items())]
+        for name in names:
+            if name in self.relay_by_member:
+                call = replace(self.call_for(name), is_relayed=True)
+                commands.append(Send(name, call, latest=True, defer_s=self.defer_s))
+        return commands
 
     def _assign_relay(self, neighbour: str, names: list[str]) -> tuple[str, ...]:
         """Make `neighbour` the relay for `names`, and return them. Skip interrupted members and failed pairs."""

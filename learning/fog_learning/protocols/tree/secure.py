@@ -36,7 +36,6 @@ from fog_learning.protocols.tree.messages import (
     Child,
     ExtendConsensus,
     MemberInput,
-    NoUpdate,
     Ready,
     ResultRequest,
     StartConsensus,
@@ -175,7 +174,7 @@ class SecureMemberChannel(Struct):
         # head does the averaging. `model` is set in a compressed cluster.
         if call.d2d or call.model:
             reason = "secure aggregation needs a cluster that is vertical and not compressed"
-            return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
+            return [call.decline(reason, is_empty=True)]
         # `subtotals` pools the evaluation metrics by groups of nodes. A trainer has only its own.
         metrics = SummedMetrics(member.metrics, member.evaluation.subtotals[0] if member.evaluation else {})
         trained_weights = None if call.evaluate == "only" else member.weights

@@ -18,6 +18,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import LostTrainer
+from fog_learning.protocols.rounds.reports import join_notes
 from fog_learning.protocols.rounds.sampling import SlotObservation
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.tree.channel import HeadChannel
@@ -110,7 +111,7 @@ class UpdateIntake(Struct):
         nodes' examples (`borrowed_rows`) a trainer has used.
         """
         if self.observations is not UNSET:
-            subtree_observations = {} if message.observations is UNSET else message.observations
+            subtree_observations = message.observations or {}
             reported = {
                 slot: subtree_observations.get(slot) or SlotObservation.from_metrics(0.0, message.metrics)
                 for slot in message.slots
@@ -216,9 +217,8 @@ class UpdateIntake(Struct):
         )
 
     def status_note(self) -> str:
-        notes = (
+        return join_notes(
             self.strikes.status_note(),
             self.last_dispute,
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
         )
-        return "; ".join(filter(None, notes))

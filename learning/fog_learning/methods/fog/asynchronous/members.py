@@ -116,23 +116,16 @@ class RootBridge(Struct):
         return commands
 
     def _route_event(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
+        commands: list[Command] = []
         match event:
             case Started(roster) | Restored(_, roster):  # the roster lists the live tasks
                 for peer in roster:
                     if peer.task == self.task_id:
-                        call_count = self.lineage[2]
-                        self.lineage = (peer.since, peer.incarnation, call_count)
-                        break
+                        self.lineage = (peer.since, peer.incarnation, self.lineage[2])
                 self._abandon_training(now)
-                return [
-                    *self._step_buffer_trainer(task_step, event, now),
-                    *self._step_cluster_task(task_step, event, now),
-                ]
+                commands = self._step_buffer_trainer(task_step, event, now)
             case Joined():
-                return [
-                    *self._step_buffer_trainer(task_step, event, now),
-                    *self._step_cluster_task(task_step, event, now),
-                ]
+                commands = self._step_buffer_trainer(task_step, event, now)
             case Delivered(sender, LocalRoundCall() | CodedLocalRoundCall() as call):
                 # The last of a call's `bases` is the model that it carries.
                 if (
@@ -145,15 +138,18 @@ class RootBridge(Struct):
             case OpCompleted(tag) | OpFailed(tag) if tag in self.other_op_tags:
                 self.other_op_tags.remove(tag)
                 return self._step_buffer_trainer(task_step, event, now)
-        return self._step_cluster_task(task_step, event, now)
+        return commands + self._step_cluster_task(task_step, event, now)
 
     def _abandon_training(self, now: float) -> None:
         """End the `train` op without telling the root, so that the root's next call starts a new one."""
-        tag = self.training_tag
-        self.training_tag = ()
-        self.is_cluster_empty = False
-        if tag:
+        if tag := self._end_training():
             self.trainer.step(OpFailed(tag, "abandoned"), now)
+
+    def _end_training(self) -> Tag:
+        """Forget the running `train` op, and return its tag."""
+        tag, self.training_tag = self.training_tag, ()
+        self.is_cluster_empty = False
+        return tag
 
     def _step_buffer_trainer(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         """Pass an event to the BufferTrainer, and translate its commands."""
@@ -168,9 +164,8 @@ class RootBridge(Struct):
                     round_number = self.trainer.base.version + 1
                     call = Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)
                     commands += self._step_cluster_task(task_step, Delivered(SERVER, call), now)
-                case Cancel(tag) if tag == self.training_tag:
-                    self.training_tag = ()
-                    self.is_cluster_empty = False
+                case Cancel(self.training_tag):
+                    self._end_training()
                 case Send(_, LocalRoundUpdate() as update):
                     commands.append(Send(SERVER, self._to_cluster_update(update), latest=True))
                 case _:
@@ -200,9 +195,7 @@ class RootBridge(Struct):
             self.is_cluster_empty = True
             _, newest_version = self.trainer.newest_call
             return [Send(SERVER, ClusterEmpty(self.trainer.local_round, newest_version), latest=True)]
-        tag = self.training_tag
-        self.training_tag = ()
-        self.is_cluster_empty = False
+        tag = self._end_training()
         if isinstance(answer, NoUpdate):
             return self._step_buffer_trainer(
                 task_step, OpFailed(tag, answer.reason.removeprefix("training failed: ")), now
@@ -281,7 +274,6 @@ class AsyncLeafTrainer(LeafTrainer, kw_only=True):
             declined_head, _ = self.last_declined
             if declined_head != call.head:
                 self.last_declined = call_key
-                return member.decline_duplicate(call)
             if call_key <= self.last_declined:
                 return member.decline_duplicate(call)
             member.root_round = -1  # forget that it has worked on that round

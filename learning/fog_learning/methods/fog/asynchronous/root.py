@@ -18,7 +18,6 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Peer,
-    ReportMetric,
     Restored,
     RoundRecord,
     RunOp,
@@ -31,6 +30,7 @@ from fog_learning.core.evaluation.evaluation_sums import is_number_in_range, wei
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import EvaluationAnswer, LocalRoundUpdate
 from fog_learning.protocols.buffered.server import BufferServer, SlotUpdate
+from fog_learning.protocols.rounds.reports import BAD_UPDATE, REPEATED_UPDATE
 from fog_learning.protocols.tree.messages import CONSENSUS_BOUND
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
@@ -105,7 +105,7 @@ class AsyncRoot(BufferServer, kw_only=True):
                 slot = next((slot for slot, task in self.live_trainers.items() if task == sender), None)
                 commands = [] if slot is None else self.evaluations.receive_answer(slot, sender, answer)
             case Delivered(_, ClusterUpdate() | LocalRoundUpdate()):
-                commands = [ReportMetric("updates", 1, "bad")]
+                commands = [BAD_UPDATE]
             case _:
                 commands = super()._handle_event(event, now)
         return [*map(self._translate_for_strategy, commands), *self._invite_parked_members()]
@@ -157,7 +157,7 @@ class AsyncRoot(BufferServer, kw_only=True):
                 self.parked_members[member] = version
                 # Acknowledge the update, or its sender may send it again as part of the next one.
                 self.channel.count_update(member, update)
-                return [ReportMetric("updates", 1, "repeated")]
+                return [REPEATED_UPDATE]
             # Ignore values that are negative, NaN or absurdly large.
             error = message.consensus_error if is_number_in_range(message.consensus_error, 0.0) else None
             bound = message.consensus_bound if is_number_in_range(message.consensus_bound, 0.0) else None

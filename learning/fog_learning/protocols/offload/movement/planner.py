@@ -23,7 +23,6 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpParams,
     Peer,
-    ReportMetric,
     Restored,
     RunOp,
     Send,
@@ -33,6 +32,7 @@ from fog_common.runtime.machine import (
 from fog_learning.job.objectives import Prices
 from fog_learning.protocols.offload.movement.costs import COST_COMPONENTS
 from fog_learning.protocols.offload.movement.messages import FlowPlan, RowNode, RowReport
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 
 
 class FlowPlanner(Machine):
@@ -76,7 +76,7 @@ class FlowPlanner(Machine):
                 return self._plan_if_ready()
             case Delivered(sender, RowReport(slot) as report):
                 if slot not in self.trainers or self.trainers[slot].task != sender:
-                    return [ReportMetric("updates", 1, "bad")]  # counts one refused message
+                    return [BAD_UPDATE]
                 self.reports[slot] = report
                 return self._plan_if_ready()
             case OpCompleted(("planned", round_number), refs, metrics):

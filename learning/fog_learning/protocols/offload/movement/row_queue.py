@@ -30,7 +30,6 @@ from fog_common.runtime.machine import (
     OpParams,
     Peer,
     Ref,
-    ReportMetric,
     Restored,
     RunOp,
     SaveCheckpoint,
@@ -58,6 +57,7 @@ from fog_learning.protocols.offload.movement.messages import (
     RowsUsed,
     RowTransfer,
 )
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 
 MAX_IDLE_ROUNDS: Final = 3
 """After this many rounds without rows, a node keeps those of one interval, so that its speed is measured again."""
@@ -214,25 +214,23 @@ class RowQueue(Struct):
                 self.trainers.pop(peer.slot, None)
             case Delivered(sender, RowTransfer() | RowsUsed() | FlowPlan() as message):
                 return self.receive_message(sender, message)
-            case OpCompleted(("received", training_count), refs, metrics) if training_count == self.training_count:
+            case OpCompleted(("received", self.training_count), refs, metrics):
                 new_intervals = max(self.intervals, self.round_number * self.intervals - self.last_routed_interval)
                 self.arrival_rate_and_size = (metrics["arrived"] / new_intervals, metrics["row_bytes"])
                 self.known_rows = metrics["known"]
                 self._record_routing_costs(metrics)
                 return self._on_rows_routed(refs, metrics, checkpoint_label)
-            case OpCompleted(("interval", training_count, interval), refs, metrics, seconds) if (
-                training_count == self.training_count and interval == self.interval
-            ):
+            case OpCompleted(("interval", self.training_count, self.interval), refs, metrics, seconds):
                 self.busy_s += seconds
                 self.weights, self.opt = refs["weights"], refs.get("opt")
                 return [self._next_interval_op(metrics)]
-            case OpCompleted(tag, _, _, seconds) if tag == self.final_op_tag:
+            case OpCompleted(self.final_op_tag, _, _, seconds):
                 self.busy_s += seconds
             case OpCompleted(("checked", name)) if name in self.unchecked_transfers:
                 return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
             case OpFailed(("checked", name)) if name in self.unchecked_transfers:
                 del self.unchecked_transfers[str(name)]
-                return [ReportMetric("updates", 1, "bad")]  # counts one message that was refused as invalid
+                return [BAD_UPDATE]
         return []
 
     # -- other tasks and their messages ------------------------------------------------
@@ -318,7 +316,7 @@ class RowQueue(Struct):
                     self.discard_price = discard_price
                     self.planned_costs = planned_costs
                 return []
-        return [ReportMetric("updates", 1, "bad")]
+        return [BAD_UPDATE]
 
     def _accept_transfer(self, transfer: RowTransfer) -> list[Command]:
         """Hold the portions of a validated transfer. If it is a repeat, tell its owner which ones are already used."""

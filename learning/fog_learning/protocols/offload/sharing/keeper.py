@@ -21,7 +21,6 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpFailed,
     Ref,
-    ReportMetric,
     RunOp,
     Send,
     SetTimer,
@@ -31,6 +30,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet, parse_set_name
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 
 INITIAL_TIMEOUT_S: Final = 10.0
 """How long the keeper waits for missing samples. The wait doubles each time that it runs out."""
@@ -82,7 +82,7 @@ class RowKeeper(Machine):
                 return self._make_set_if_ready(now)
             case Delivered(sender, RowSample(slot, rows, labels) as message):
                 if self.trainers.get(slot) != sender:
-                    return [ReportMetric("updates", 1, "bad")]  # count it as one update that was refused as invalid
+                    return [BAD_UPDATE]
                 if slot in self.samples or slot in self.unchecked_samples:
                     return []
                 self.unchecked_samples[slot] = message
@@ -100,8 +100,8 @@ class RowKeeper(Machine):
                 return self._make_set_if_ready(now)
             case OpFailed(("checked", slot)) if slot in self.unchecked_samples:
                 del self.unchecked_samples[int(slot)]
-                return [ReportMetric("updates", 1, "bad"), *self._make_set_if_ready(now)]
-            case OpCompleted(("shared", set_number), refs) if set_number == self.set_number:
+                return [BAD_UPDATE, *self._make_set_if_ready(now)]
+            case OpCompleted(("shared", self.set_number), refs):
                 return [send for name, ref in refs.items() for send in self._send_set(name, ref)]
         return []
 

@@ -19,13 +19,13 @@ from fog_common.runtime.machine import (
     OpFailed,
     Peer,
     Ref,
-    ReportMetric,
     Restored,
     RunOp,
     Send,
     Started,
 )
 from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet
+from fog_learning.protocols.rounds.reports import BAD_UPDATE
 
 KEEPER_ROLE: Final = "keeper"
 """The role of the keeper, the task that collects the trainers' samples and passes them on."""
@@ -65,7 +65,7 @@ class SampleSharer(Struct):
                 self.own_sample = RowSample(self.slot, refs["rows"], refs["labels"])
                 return [Send(str(keeper), self.own_sample)]
             case Delivered(sender, SharedRowSet() as message):
-                return self._check_set(message) if sender == self.keeper else [ReportMetric("updates", 1, "bad")]
+                return self._check_set(message) if sender == self.keeper else [BAD_UPDATE]
             case OpCompleted(("looked at", set_id)):
                 if self.unchecked_set is not None and set_id == self._set_id(self.unchecked_set):
                     self.set_number = self.unchecked_set.set_number
@@ -74,7 +74,7 @@ class SampleSharer(Struct):
             case OpFailed(("looked at", set_id)):
                 if self.unchecked_set is not None and set_id == self._set_id(self.unchecked_set):
                     self.unchecked_set = None
-                return [ReportMetric("updates", 1, "bad")]
+                return [BAD_UPDATE]
         return []
 
     def training_inputs(self) -> dict[str, Ref]:

@@ -9,7 +9,6 @@ from fog_learning.protocols.rounds.quorum_and_deadline import (
     MIN_RECENT_ARRIVALS,
     RoundClosingPolicy,
     adaptive_deadline_s,
-    fixed_deadline,
     quorum_size,
     stale_weight,
 )
@@ -36,8 +35,8 @@ def test_the_quorum_size_is_rounded_down_and_at_least_one(quorum: float, live: i
 
 @pytest.mark.parametrize("quorum", [0.8, 1.0])
 def test_a_fixed_deadline_counts_with_any_quorum(quorum: float) -> None:
-    assert fixed_deadline(Stragglers(quorum=quorum, deadline_s=30.0), 12.0) == 42.0
-    assert fixed_deadline(Stragglers(quorum=quorum), 12.0) is None
+    assert RoundClosingPolicy(Stragglers(quorum=quorum, deadline_s=30.0), 12.0).fixed_deadline_at() == 42.0
+    assert RoundClosingPolicy(Stragglers(quorum=quorum), 12.0).fixed_deadline_at() is None
 
 
 def test_with_quorum_1_there_is_no_adaptive_deadline() -> None:
