@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.errors import Refused
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.authority import CaMember, CaStatus
@@ -121,9 +123,8 @@ class CaChange:
         step.retry_s = min(2 * step.retry_s, MAX_RETRY_S)
 
     def _store_progress(self) -> None:
-        for name in sorted(self._unstored):
-            if (node := self._fleet_state.node_table.get(name)) is not None:
-                self._fleet_state.effects.write(node.row())
+        for node in self._fleet_state.node_table.known(sorted(self._unstored)):
+            self._fleet_state.effects.write(node.row())
         self._unstored.clear()
 
     def _has_next_step(self, now: float, node: Node) -> bool:
@@ -162,16 +163,10 @@ class CaChange:
         revocations = self._fleet_state.revocations
         nodes = [node for node in self._fleet_state.node_table if node.node not in revocations]
         moved = [node for node in nodes if self._has_moved(node)]
-        moved_names = tuple(node.node for node in moved)
+        status = CaStatus(now=now, ca=self._cas[0], moved_nodes=tuple(node.node for node in moved))
         if not self.is_under_way:
             behind = tuple(node.node for node in moved if self._drops_a_ca(node))
-            return CaStatus(
-                now=now,
-                ca=self._cas[0],
-                moved_nodes=moved_names,
-                trusting_old_ca=behind,
-                problems=self._problems() if behind else (),
-            )
+            return replace(status, trusting_old_ca=behind, problems=self._problems() if behind else ())
         operators = sorted(name for name in self._operator_names() if name not in revocations)
         moved_operators = tuple(name for name in operators if revocations.operator_ca(name) == self._cas[0])
         waiting_operators = (
@@ -179,11 +174,9 @@ class CaChange:
             for name in operators
             if name not in moved_operators
         )
-        return CaStatus(
-            now=now,
-            ca=self._cas[0],
+        return replace(
+            status,
             old_ca=self._cas[1],
-            moved_nodes=moved_names,
             moved_operators=moved_operators,
             waiting=(*self._waiting_nodes(now, nodes), *waiting_operators),
             by_hand=tuple(self._members_to_move_by_hand(nodes)),

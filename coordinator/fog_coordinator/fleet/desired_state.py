@@ -40,7 +40,7 @@ from fog_coordinator.security.table_mac import TableMac
 from fog_coordinator.state.effects import SendToNode
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
-from fog_coordinator.state.jobs.worker_reports import READY
+from fog_coordinator.state.jobs.worker_reports import READY, worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
@@ -198,11 +198,7 @@ class DesiredStateTracker:
         lost_members: list[str] = []
         # The members hold the key. A leaving node stays one while it has a task, so that its restart forces no new key.
         if job.sealed and job.state in PLACED_STATES:
-            members = [
-                node
-                for node in map(self._node_table.get, nodes)
-                if node is not None and key_recipient(node) is not None
-            ]
+            members = [node for node in self._node_table.known(nodes) if key_recipient(node) is not None]
             nodes = {node.node for node in members}
             lost_members = self.job_keys.set_members(job, members)
         nodes = {name for name in nodes if not self._is_released(job, name)}
@@ -410,11 +406,8 @@ class DesiredStateTracker:
         """Whether some node may know a newer table of the job than the coordinator does."""
         # A node that has once reported a known view is up to date, whatever it claims later.
         names = self._nodes_ahead.pop(job.id, set()) - self._job_table[job.id].up_to_date_nodes
-        nodes_ahead = {
-            name
-            for name in names
-            if (node := self._node_table.get(name)) is not None and node.online and job.id in self.jobs_to_adopt(node)
-        }
+        online = (node for node in self._node_table.known(names) if node.online)
+        nodes_ahead = {node.node for node in online if job.id in self.jobs_to_adopt(node)}
         if nodes_ahead:
             self._nodes_ahead[job.id] = nodes_ahead
         return bool(nodes_ahead)
@@ -453,11 +446,7 @@ class DesiredStateTracker:
             *job.published_ingress,
             *(assignment.checkpoint_source for assignment in job.assignments),
         }
-        nodes = {
-            name: (node.profile.site, node.profile.tier)
-            for name in referenced_nodes
-            if (node := self._node_table.get(name)) is not None
-        }
+        nodes = {node.node: (node.profile.site, node.profile.tier) for node in self._node_table.known(referenced_nodes)}
         table = job.placement(dict.fromkeys(job.published_ingress, (CLOUD_SITE, "cloud")) | nodes)
         revoked = self._node_table.records.revoked
         return replace(
@@ -482,14 +471,8 @@ class DesiredStateTracker:
     def _build_excerpts(self, job: Job, common_fields: object, previous: TableExcerpts | None) -> TableExcerpts:
         entry = self._job_table[job.id]
         full_table = self.placement(job)
-        split_state = job.serving.split_state if job.serving is not None else None
-        visibility = TableVisibility(
-            full_table,
-            entry.file,
-            entry.method,
-            self._rules.witnesses,
-            {} if split_state is None else split_state.index.partners,
-        )
+        partners = job.split_state.index.partners if job.split_state else {}
+        visibility = TableVisibility(full_table, entry.file, entry.method, self._rules.witnesses, partners)
         return TableExcerpts(full_table, visibility, common_fields, previous)
 
     def is_unconfirmed(self, node: Node) -> bool:
@@ -506,22 +489,13 @@ class DesiredStateTracker:
         """Return the Desired messages that have changed since the last call."""
         if self._node_table.records.devices.digest != self._devices.digest:
             self._devices = self._node_table.records.devices
-            self._sent_devices = {
-                name: sent
-                for name, sent in self._sent_devices.items()
-                if (node := self._node_table.get(name)) and node.online
-            }
+            nodes = self._node_table.known(self._sent_devices)
+            self._sent_devices = {node.node: self._sent_devices[node.node] for node in nodes if node.online}
             self._dirty_nodes |= self._sent_devices.keys()
-        dirty_nodes = sorted(self._dirty_nodes)
+        dirty_nodes = self._node_table.known(sorted(self._dirty_nodes))
         self._dirty_nodes = set()
-        messages = []
-        for name in dirty_nodes:
-            node = self._node_table.get(name)
-            if node is None or node.awaits_heartbeat:
-                continue
-            if (message := self.message_if_due(now, node)) is not None:
-                messages.append(message)
-        return messages
+        messages = (self.message_if_due(now, node) for node in dirty_nodes if not node.awaits_heartbeat)
+        return [message for message in messages if message is not None]
 
     def message_if_due(self, now: float, node: Node) -> SendToNode | None:
         """Return the node's Desired and record it as sent, or return None if none is due."""
@@ -603,9 +577,6 @@ class DesiredStateTracker:
             retained_jobs,
             node.removed_jobs,
             devices,
-        )
-        desired = replace(
-            desired,
             retained_jobs=tuple(table for table in tables_to_store if table.mac not in stored_macs),
             ended_jobs=self._job_ends(node),
             revoked_operators=revoked or UNSET,
@@ -617,15 +588,13 @@ class DesiredStateTracker:
         excerpts = self._excerpts(job)
         excerpt = excerpts.excerpt_for(node)
         history = self._job_table[job.id].history
-        root = job.assignment_of(job.root)
-        runs_root = root is not None and root.node == node
         desired_job = DesiredJob(
             job=job.id,
             spec=job.worker_spec,
             placement=excerpt.placement,
             min_incarnation=min(job.max_incarnations.get(node, 0) + 1, MAX_SAFE_INTEGER),
             stale_incarnation=job.stale_incarnations.get(node, 0),
-            stored_rounds=history.last_reported_round if runs_root else history.newest_round,
+            stored_rounds=history.last_reported_round if node == job.root_node else history.newest_round,
             age_s=job.age_s(now),
             inputs=self.job_keys.inputs_for_table(job),
             submitted_at=job.submitted_at,
@@ -662,8 +631,8 @@ class DesiredStateTracker:
 
     def _challenge(self, job: Job, name: str) -> str:
         """Return the random value that the worker expects in its key grant as proof of freshness, or '' without one."""
-        node = self._node_table.get(name)
-        return node.workers[job.id].challenge if node is not None and job.id in node.workers else ""
+        worker = worker_of(job, self._node_table.get(name))
+        return worker.challenge if worker else ""
 
     def _is_released(self, job: Job, name: str) -> bool:
         """Whether a leaving node needs no worker of the job any more, because its tasks only wait for its return.

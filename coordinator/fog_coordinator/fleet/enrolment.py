@@ -90,6 +90,7 @@ class Enrolments:
         tier, the site and the rights that operators have given it.
         """
         self._fleet_state = fleet_state
+        self._credentials = fleet_state.credentials
         self._audit = audit
         self._operators = operators
         self._admit_node = admit_node
@@ -98,7 +99,7 @@ class Enrolments:
             token.node: self._adjust_for_downtime(token)
             for token in (decode_enrolment_token(body) for _, body in tables.get("tickets", []))
         }
-        if fleet_state.credentials.issuer is None:
+        if self._credentials.issuer is None:
             self._tokens.clear()
         for token in self._tokens.values():
             if not token.closed:
@@ -123,7 +124,7 @@ class Enrolments:
             ConfigError: A node would have the name of the operator.
             Refused: There is no CA key, the request is unsigned, or a name is taken or revoked.
         """
-        if self._fleet_state.credentials.issuer is None:
+        if self._credentials.issuer is None:
             raise Refused(
                 "the coordinator cannot sign certificates: its configuration lacks `ca_key:`; "
                 "`fogctl broker init` makes a CA"
@@ -161,11 +162,10 @@ class Enrolments:
         )
         if not users.managed:
             return token_list
-        is_ready = all(users.is_confirmed(self._one_time_key(self._tokens[name]).login) for name in names)
         pending = ""
-        if not is_ready:
+        if not all(users.is_confirmed(self._one_time_key(self._tokens[name]).login) for name in names):
             pending = "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
-        return replace(token_list, password_port=self._fleet_state.credentials.password_port, pending=pending)
+        return replace(token_list, password_port=self._credentials.password_port, pending=pending)
 
     def withdraw_token(self, node: str) -> None:
         """Invalidate the node's token, if it has one."""
@@ -196,12 +196,10 @@ class Enrolments:
         defaults = node_table.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
         # The salt includes the time, so that a reused request token never revives an old secret.
         salt = f"{name} {now!r} {request.token}"
-        tier = request.tier or defaults.tier
-        site = request.site or defaults.site
         return EnrolmentToken(
             name,
-            tier,
-            site,
+            request.tier or defaults.tier,
+            request.site or defaults.site,
             request.token,
             salt,
             now,
@@ -256,11 +254,10 @@ class Enrolments:
 
     def _refusal(self, now: float, token: EnrolmentToken, request: EnrolRequest) -> EnrolRefusal | None:
         """Return why the request is refused, or None. "barred" means that the name is revoked or taken."""
-        keys, _ = self._authority
         if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"
         # The node has no certificate yet, so its key is wrapped in a holder with a dummy serial number and expiry.
-        if not keys.is_valid_signature(
+        if not self._keys.is_valid_signature(
             request.signed_bytes, request.signature, CertificateHolder(token.node, "node", request.public_key, 0, now)
         ):
             return "altered"
@@ -277,8 +274,9 @@ class Enrolments:
         """
         fleet_state = self._fleet_state
         name = token.node
-        keys, _ = self._authority
-        issuer = self._issuer_of(keys.local_holder.ca)  # the line pins that CA. The node moves to a newer one later
+        issuer = self._issuer_of(
+            self._keys.local_holder.ca
+        )  # the line pins that CA. The node moves to a newer one later
         certificate = self._issue_certificate(now, issuer, name, public_key)
         if not token.used_by:
             self._store_token(replace(token, used_by=public_key))
@@ -298,21 +296,18 @@ class Enrolments:
             issuer.certificate,
             token.tier,
             token.site,
-            not fleet_state.credentials.seals_jobs,  # the node's setting `insecure`
+            not self._credentials.seals_jobs,  # the node's setting `insecure`
         )
         return replace(answer, mac=self._one_time_key(token).compute_mac(answer.signed_bytes))
 
     def renew_certificate(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if the one that the node presents is past half of its lifetime."""
-        fleet_state = self._fleet_state
-        certificate_holder = node.certificate_holder
-        lifetime_s = self._fleet_state.rules.certificate_s
-        if certificate_holder is None:
+        if node.certificate_holder is None:
             return
-        remaining_s = certificate_holder.expires_at - self._wall_clock.unix_time(now)
-        if not 0 < remaining_s < lifetime_s / 2 or now < node.renew_at:
+        remaining_s = node.certificate_holder.expires_at - self._wall_clock.unix_time(now)
+        if not 0 < remaining_s < self._fleet_state.rules.certificate_s / 2 or now < node.renew_at:
             return
-        if fleet_state.credentials.issuer is not None and not self.renewal_refusal(node.node):
+        if self._credentials.issuer is not None and not self.renewal_refusal(node.node):
             self.send_certificate(now, node)
 
     def renewal_refusal(self, name: str) -> str | None:
@@ -331,22 +326,18 @@ class Enrolments:
 
     def problems(self, now: float, node: Node) -> list[str]:
         """Describe what is wrong with the node's certificate, and warn if the node would accept unsealed jobs."""
-        accepts_unsealed = (
-            node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
-        )
-        unsealed_warning = (
-            "would accept jobs that are not sealed; remove `insecure: true` "
-            "from its agent.yaml once its older jobs have ended, and restart it"
-        )
         problems = self._certificate_problems(now, node)
-        if accepts_unsealed:
-            problems.append(unsealed_warning)
+        if node.profile.insecure and node.certificate_holder is not None and self._credentials.seals_jobs:
+            problems.append(
+                "would accept jobs that are not sealed; remove `insecure: true` "
+                "from its agent.yaml once its older jobs have ended, and restart it"
+            )
         return problems
 
     def _certificate_problems(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
         if node.certificate_holder is None:
-            is_foreign = bool(node.profile.certificate) and self._fleet_state.credentials.keys is not None
+            is_foreign = bool(node.profile.certificate) and self._credentials.keys is not None
             reason = "its certificate belongs to another fleet, or not to the key that was enrolled last"
             return [f"{reason}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
         if (remaining_s := node.certificate_holder.expires_at - self._wall_clock.unix_time(now)) <= 0:
@@ -376,14 +367,12 @@ class Enrolments:
     # -- inside ------------------------------------------------------------------------------
 
     @property
-    def _authority(self) -> tuple[IdentityKeys, Issuer]:
-        credentials = self._fleet_state.credentials
-        assert credentials.keys is not None and credentials.issuer is not None, "there are no tickets without a CA"
-        return credentials.keys, credentials.issuer
+    def _keys(self) -> IdentityKeys:
+        assert self._credentials.keys is not None, "there are no tickets without a CA"
+        return self._credentials.keys
 
     def _one_time_key(self, token: EnrolmentToken) -> OneTimeKey:
-        keys, _ = self._authority
-        return OneTimeKey(keys.derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
+        return OneTimeKey(self._keys.derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
 
     def _certificate_expiry(self, now: float) -> float:
         """Return the Unix time at which a certificate issued now expires."""
@@ -391,13 +380,13 @@ class Enrolments:
 
     def _issuer_of(self, ca: str) -> Issuer:
         """Return the old CA if it has this id and is still being replaced, and otherwise the current one."""
-        keys, issuer = self._authority
-        return issuer.previous if issuer.previous is not None and ca == keys.ca_ids[-1] else issuer
+        issuer = self._credentials.issuer
+        assert issuer is not None
+        return issuer.previous if issuer.previous is not None and ca == self._keys.ca_ids[-1] else issuer
 
     def _issue_certificate(self, now: float, issuer: Issuer, name: str, public_key: bytes) -> bytes:
-        keys, _ = self._authority
         certificate = issuer.issue(name, "node", public_key, self._certificate_expiry(now))
-        self._fleet_state.revocations.record_certificate(keys.verify_certificate(certificate))
+        self._fleet_state.revocations.record_certificate(self._keys.verify_certificate(certificate))
         return certificate
 
     def _store_token(self, token: EnrolmentToken) -> None:
@@ -412,7 +401,7 @@ class Enrolments:
     def _create_broker_user(self, token: EnrolmentToken) -> None:
         """Create the token's temporary user. It logs in as `key.login`, and appears in topics as `key.user`."""
         key = self._one_time_key(token)
-        fleet_name = self._fleet_state.credentials.fleet
+        fleet_name = self._credentials.fleet
         publish_topic = topics.to_coordinator(fleet_name, key.user, topics.ENROL)
         subscribe_topic = topics.from_coordinator(fleet_name, CLOUD_SITE, key.user, topics.ENROL)
         self._fleet_state.broker_users.add_member(token.node, "node")  # its certificate then works at once

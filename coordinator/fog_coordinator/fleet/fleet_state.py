@@ -108,15 +108,13 @@ class FleetState:
             self.effects,
             ManagementApi() if credentials.rabbitmq else None,
         )
+
+        def rows_by_name(table: str) -> dict[str, bytes]:
+            return {str(name): body for (name, *_), body in tables.get(table, [])}
+
         # "standings" is the journal's name for the rows that record certificates and revocations.
-        self.revocations = Revocations(
-            {str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.effects
-        )
-        labels = {str(node): body for (node, *_), body in tables.get("labels", [])}
-        records = OperatorRecords(
-            nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels
-        )
-        public_keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
+        self.revocations = Revocations(rows_by_name("standings"), self.broker_users, self.effects)
+        records = OperatorRecords(nodes, rows_by_name("records"), self.revocations, rows_by_name("labels"))
         for name in records.inference_clients():
             record = records.get(name)
             if record is None:
@@ -130,7 +128,7 @@ class FleetState:
             [body for _, body in tables.get("nodes", [])],
             records,
             credentials,
-            public_keys,
+            rows_by_name("keys"),
             rules.slow_offline_after_s,
             rules.max_stall_s,
         )
@@ -260,9 +258,8 @@ class FleetState:
         """
         for entry in self.job_table.live:
             if entry.has_unsaved_reports and now >= entry.next_persist_at:
-                next_write_at = now + len(entry.job.assignments) / PERSISTED_PER_S
-                entry.next_persist_at = next_write_at
-                self._next_write_at[entry.job.id] = next_write_at
+                entry.next_persist_at = now + len(entry.job.assignments) / PERSISTED_PER_S
+                self._next_write_at[entry.job.id] = entry.next_persist_at
                 self._deferred_writes.pop(entry.job.id, None)
                 self.effects.write(*entry.rows())
         if self.job_table.placed:
@@ -344,10 +341,8 @@ class FleetState:
     def end_job(self, now: float, job: Job, state: str, reason: str = "") -> None:
         """End a job, which stops its workers and frees its nodes. `state` is one of `ENDED_STATES`."""
         reason = truncate_text(reason)
-        job.state = state
-        job.since = now
+        job.enter(now, state, reason)
         job.ended_at = now
-        job.reason = reason
         if self.may_mark_versions(job):
             mark_untested(self.models, job)
         self.log(now, job, f"{state}: {reason}" if reason else state)
@@ -388,13 +383,12 @@ class FleetState:
         """Drop all that is kept under the job's id outside the job table, and have its nodes delete its files."""
         for schedule in (self._next_write_at, self._deferred_writes, self._reconcile_at, self._changed_nodes):
             schedule.pop(job.id, None)
-        for name in sorted(job.nodes_with_files()):
-            node = self.node_table.get(name)
+        for node in self.node_table.known(sorted(job.nodes_with_files())):
             # A node that never ran this job may have yet to learn that an earlier job of this name was removed.
-            if node is not None and (name in job.max_incarnations or job.id not in node.removed_jobs):
+            if node.node in job.max_incarnations or job.id not in node.removed_jobs:
                 node.record_removed_job(job.id, job.submitted_at)
                 self.effects.write(node.row())
-                self.desired_state.mark_changed(name)
+                self.desired_state.mark_changed(node.node)
         self.desired_state.forget_job(job)
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
@@ -427,5 +421,4 @@ class FleetState:
 
     def next_timer(self) -> float | None:
         """Return when the next reconciliation, deferred write or admission is due, or None if there is none."""
-        times = (*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at)
-        return earliest(times)
+        return earliest((*self._reconcile_at.values(), *self._deferred_writes.values(), self.next_admission_at))

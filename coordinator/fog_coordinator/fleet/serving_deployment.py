@@ -23,17 +23,16 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     if (serving := job.serving) is None:
         return None
     assignment = next(iter(job.assignment_index.on_node(node)), None)
-    if serving.split_state is None or assignment is None:
-        unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
+    split_state = serving.split_state
+    if split_state is not None and assignment is not None and assignment.slot < 0:  # only helpers have no slot
+        return _segment_deployment(serving, split_state, assignment.task)
+    unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
+    if split_state is None or assignment is None:
         memory = job.node_memory(node)
         if memory.swaps_in_place and job.can_swap():
             unsplit = replace(unsplit, swaps_in_place=True)
         max_batch = memory.batch(job.max_batch)
         return replace(unsplit, max_batch=max_batch) if max_batch < job.max_batch else unsplit
-    if assignment.slot < 0:  # only helpers have no slot number
-        return _segment_deployment(serving, serving.split_state, assignment.task)
-    split_state = serving.split_state
-    unsplit = _entry_deployment(serving, node, assignment.task)
 
     def with_split(release: Release) -> Release:
         # After the loss of a helper, the entry may have too many blocks of its own. The rollout then times out.
@@ -55,11 +54,11 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 
 def current_deployment(job: Job, node: str, now: float) -> Deployment | None:
     """Return the node's deployment with its machines' roles, and an operator's acceptance of its drift until that expires."""
-    deployment = deployment_of(job, node)
-    if deployment is not None and job.serving is not None and (roles := job.serving.machines.roles.get(node)):
+    if job.serving is None or (deployment := deployment_of(job, node)) is None:
+        return None
+    if roles := job.serving.machines.roles.get(node):
         deployment = replace(deployment, machine_roles=roles)
-    sent = job.serving.drift_acceptances.get(node) if job.serving is not None else None
-    if deployment is None or sent is None or now >= sent.expires_at:
+    if (sent := job.serving.drift_acceptances.get(node)) is None or now >= sent.expires_at:
         return deployment
     return replace(deployment, drift_acceptance=sent.acceptance)
 
@@ -104,14 +103,12 @@ def _segment_deployment(serving: ServingJobState, split_state: SplitState, task:
         for version, served in serving.other_versions.items()
         if version in split_state.index.chains.get(task, ())
     )
-    attempt = serving.attempt
-    links = tuple(sorted(split_state.index.downstream.get(task, ())))
     return Deployment(
         serving.model,
         with_split(serving.active),
-        attempt=attempt,
+        attempt=serving.attempt,
         task=task,
         is_helper=True,
         other_releases=other_releases,
-        links=links,
+        links=tuple(sorted(split_state.index.downstream.get(task, ()))),
     )

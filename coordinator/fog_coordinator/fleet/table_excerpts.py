@@ -13,6 +13,7 @@ the site and tier of nodes without a task. This module does no I/O.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -97,12 +98,8 @@ class TableExcerpts:
         old, new = previous.full_table, self.full_table
         # These fields concern every node: the version of the aggregation tree, the task at its root, a request to stop,
         # and the terms on which nodes share training data.
-        if (
-            not old.view
-            or old.tree != new.tree
-            or (old.root, old.stop, old.ingress, old.terms, old.places)
-            != (new.root, new.stop, new.ingress, new.terms, new.places)
-        ):
+        common = attrgetter("tree", "root", "stop", "ingress", "terms", "places")
+        if not old.view or common(old) != common(new):
             return {}
         old_entries, new_entries = previous._task_entries(), self._task_entries()
         changed = {group for peer, *_ in old_entries - new_entries for group in previous._visibility.groups_of(peer)}
@@ -171,7 +168,4 @@ def _has_slow_link(peer: Peer) -> bool:
 
     Every excerpt includes a slow link, because other tasks give its node more time.
     """
-    bandwidth = peer.link.bandwidth_bytes_s
-    if not bandwidth:  # not measured
-        return False
-    return bandwidth < SLOW_LINK_BYTES_S
+    return 0 < (peer.link.bandwidth_bytes_s or 0) < SLOW_LINK_BYTES_S

@@ -25,6 +25,8 @@ from fog_coordinator.jobs.pacing import set_pace
 from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.auto_tree import assign_first_tree
 from fog_coordinator.placement.eligible import (
+    Refusal,
+    RefusalKind,
     TaskNeeds,
     capability_refusal,
     certificate_refusal,
@@ -48,7 +50,7 @@ from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_coordinator.state.problem_texts import merge_problems
+from fog_coordinator.state.problem_texts import group_by_value, merge_problems
 from fog_coordinator.state.serving.served import ServingJobState
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.method import Method
@@ -80,9 +82,7 @@ def admit_waiting_jobs(
     waiting = [entry for entry in job_table if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
     busy_nodes = dict(occupied_nodes(job_table.jobs, rules)) if waiting else {}
     for entry in sorted(waiting, key=lambda entry: entry.job.order):
-        job = entry.job
-        file = entry.file
-        method = entry.method
+        job, file, method = entry.job, entry.file, entry.method
         old_state, old_reason = job.state, job.reason
         if job.assignments:  # a resumed job returns to the nodes that have its checkpoints
             blocked = [
@@ -94,19 +94,14 @@ def admit_waiting_jobs(
             job.state = QUEUED if blocked else PREPARING
             job.reason = _describe_busy(blocked, busy_nodes) if blocked else ""
             # An adopted job was recovered from its nodes after the coordinator lost its journal.
-            if job.adopted:
-                unadmitted_names = unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))
-                if unadmitted_names:
-                    job.state = WAITING
-                    job.reason = (
-                        f"{format_list(unadmitted_names)} must be admitted again (`fogctl node admit`), or revoked"
-                    )
+            if job.adopted and (names := unadmitted_nodes(node_table, (each.node for each in job.assignments))):
+                job.state = WAITING
+                job.reason = f"{format_list(names)} must be admitted again (`fogctl node admit`), or revoked"
         else:
             try:
                 with node_table.planning_turn(job.id):
                     if job.roster or choose_slots(job, file, method, node_table, busy_nodes):
-                        job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
-                        job.reason = reason or ""
+                        job.state, job.reason = place_tasks(job, file, method, node_table, busy_nodes)
             except StillPlanning as planning:  # a queued job keeps its reason while it is planned anew
                 job.reason = job.reason or str(planning)
             if job.state == PREPARING and set_pace(job, file, node_table) is not file:
@@ -124,11 +119,8 @@ def admit_waiting_jobs(
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
     """Return those of the nodes that are online but that no operator has admitted, as after losing the journal."""
-    return sorted(
-        name
-        for name in set(names)
-        if node_table.records.is_unadmitted(name) and (node := node_table.get(name)) is not None and node.online
-    )
+    nodes = node_table.known(set(names))
+    return sorted(node.node for node in nodes if node.online and node_table.records.is_unadmitted(node.node))
 
 
 def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> bool:
@@ -138,7 +130,7 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
         Whether the job has its slots. If not, `job.reason` says what is missing.
     """
     job.apply_job_file(file, method)
-    if not any(role.bound == "slot" for role in method.roles):
+    if not method.role_names("slot"):
         job.reason = ""
         return True
     matching = node_selection.matching_nodes(file.nodes, node_table)
@@ -154,11 +146,7 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
     )
     job.reason = problem or ""
     if not job.roster:
-        out_of_memory = [
-            name
-            for name, reasons in refusals_by_node.items()
-            if reasons and all(reason.kind == "memory" for reason in reasons)
-        ]
+        out_of_memory = _refused_only_for("memory", refusals_by_node)
         # A refusal of the kind "record" means that the node is excluded, or lacks a certificate or a permission.
         exclusions = merge_problems(
             (name, reason.text)
@@ -167,9 +155,13 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
             if reason.kind in ("record", "torch")
         )
         if lacking:
-            exclusions = [*exclusions, f"no data set {file.data.name} on {format_list(sorted(lacking), 4)}"]
+            exclusions.append(f"no data set {file.data.name} on {format_list(sorted(lacking), 4)}")
         job.reason = memory_shortage(task_needs, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
     return bool(job.roster)
+
+
+def _refused_only_for(kind: RefusalKind, refusals_by_node: Mapping[str, Sequence[Refusal]]) -> list[str]:
+    return [name for name, reasons in refusals_by_node.items() if {reason.kind for reason in reasons} == {kind}]
 
 
 def dry_run(
@@ -194,9 +186,8 @@ def dry_run(
         job.apply_job_file(file, method)
         job.reason = assign_first_nodes(job, file, method, node_table, ()) or ""
     elif job.roster or choose_slots(job, file, method, node_table, {}):
-        _, reason = place_tasks(job, file, method, node_table, {})
-        job.reason = reason or ""
-        if not reason:
+        _, job.reason = place_tasks(job, file, method, node_table, {})
+        if not job.reason:
             set_pace(job, file, node_table)
     return job
 
@@ -211,22 +202,19 @@ def describe_placement(job: Job) -> str:
     planned_settings = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
     slot_nodes = [f"{slot_label} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
     groups = {assignment.node: assignment.model for assignment in job.assignments if assignment.model}
-    models = [
-        f"model {name} on {format_list([node for node in groups if groups[node] == name], MAX_NAMED_NODES)}"
-        for name in dict.fromkeys(groups.values())
-    ]
+    models = [f"model {groups[nodes[0]]} on {format_list(nodes, MAX_NAMED_NODES)}" for nodes in group_by_value(groups)]
     return "preparing: " + "; ".join([*planned_settings, *slotless_tasks, *slot_nodes, *models])
 
 
 def place_tasks(
     job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]
-) -> tuple[str, str | None]:
+) -> tuple[str, str]:
     """Assign all of the job's tasks to nodes, provided that those nodes are free.
 
     Returns:
-        The job's new state and why it must wait, which is None if it was placed.
+        The job's new state and why it must wait, which is '' if it was placed.
     """
-    nodes_by_name = {node.node: node for node in node_table}
+    nodes_by_name = node_table.by_name
     job.apply_job_file(file, method)
     if problem := exclusion_reasons(job, node_table):
         return WAITING, problem
@@ -240,33 +228,26 @@ def place_tasks(
     memory_needs = memory_needs_by_role(file, method)
     named_root = tree.named_root(file.specified_topology, nodes_by_name)
     head_roles = [role for role in method.roles if role.bound == "tree"]
-    if problem := _root_refusal(job, file, method, nodes_by_name, busy_nodes, named_root):
-        return WAITING, problem
+    if named_root:  # it may be busy, and its memory is checked later
+        root_needs = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
+        if problem := _describe_refusals({named_root: refusals(nodes_by_name[named_root], root_needs, job, {})}):
+            return WAITING, f"topology.parents: {problem}"
     candidates, awaited_nodes = _candidates_by_task(job, file, method, tasks, node_table, busy_nodes, named_root)
     blocked = [*(node for node in job.roster if node in busy_nodes), *awaited_nodes]
     if blocked:
         return QUEUED, _describe_busy(blocked, busy_nodes)
-    free_roles = [task.role.name for task in tasks]
     # A free task without any candidate runs on the root's node or a data node, if one has the permission and the
     # software for it.
-    fallback_nodes = [
-        nodes_by_name[name]
-        for name in (named_root, *job.roster)
-        if name in nodes_by_name
-        and not any(
-            permission_refusal(nodes_by_name[name], role, "free", job)
-            or capability_refusal(nodes_by_name[name], role, job)
-            for role in free_roles
-        )
-    ]
-    fallback_node = next(iter(fallback_nodes), None)
+    fallback_nodes = (
+        node
+        for node in node_table.known((named_root, *job.roster))
+        if not any(_free_task_refusal(node, task.role.name, job) for task in tasks)
+    )
+    fallback_node = next(fallback_nodes, None)
     if fallback_node is None and not all(candidates.values()):
         role = next(task.role.name for task in tasks if not candidates[task.task])
         refusal_lines = merge_problems(
-            (node.node, refusal.text)
-            for node in node_table
-            if (refusal := permission_refusal(node, role, "free", job) or capability_refusal(node, role, job))
-            is not None
+            (node.node, refusal.text) for node in node_table if (refusal := _free_task_refusal(node, role, job))
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
     if planner.is_cut_automatic(file):
@@ -282,11 +263,9 @@ def place_tasks(
     for group in dict.fromkeys(groups.values()):
         slot_needs = slot_task_needs(file, method, group)
         out_of_memory = [
-            name
-            for name in job.roster
-            if groups[name] == group
-            and name in nodes_by_name
-            and memory_refusal(nodes_by_name[name], slot_needs, job) is not None
+            node.node
+            for node in node_table.known(job.roster)
+            if groups[node.node] == group and memory_refusal(node, slot_needs, job)
         ]
         if shortage := memory_shortage(slot_needs, job, node_table, out_of_memory):
             return QUEUED, shortage
@@ -297,27 +276,19 @@ def place_tasks(
         tasks = free_tasks(planned_file, method)
     assignments = node_selection.build_assignments(method, tasks, job.roster, nodes_by_name, choice.nodes)
     for assignment in assignments:
-        if assignment.movable:  # it has no data, and so belongs to no group
-            assignment.model = UNSET
-        else:
-            assignment.model = groups[assignment.node] or UNSET
+        assignment.model = UNSET if assignment.movable else groups[assignment.node] or UNSET  # groups go by the data
     if head_roles and file.topology != "auto":
         root = next((assignment for assignment in assignments if assignment.role == method.root), None)
         needed_bytes = worker_bytes(memory_needs.get(role.name, 0) for role in head_roles)
         head_needs = TaskNeeds(head_roles[0].name, "tree", needed_bytes, constraints_of(file, head_roles[0].name))
-        state, problem, tree_plan = _plan_tree(
-            job,
-            file,
-            node_table,
-            busy_nodes,
-            head_needs,
-            root.node if root is not None else "",
-            memory_by_node(assignments, memory_needs),
+        other_task_bytes = grouped((each.node, memory_needs.get(each.memory_key, 0)) for each in assignments)
+        tree_plan = _plan_tree(
+            job, file, node_table, busy_nodes, head_needs, root.node if root else "", other_task_bytes
         )
-        if problem:
-            return state, problem
+        if isinstance(tree_plan, tuple):
+            return tree_plan
         assignments = tree.add_tree_assignments(
-            assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root
+            assignments, head_roles, tree_plan, root.task if root is not None else method.root
         )
     # The plan is the option that the cost-based planner has chosen, if it was used, and the runner-up is the next best.
     job.plan = choice.plan
@@ -327,7 +298,7 @@ def place_tasks(
     job.assignments = assignments
     if file.topology == "auto":
         assign_first_tree(job, file, node_table, busy_nodes)
-    return PREPARING, None
+    return PREPARING, ""
 
 
 def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
@@ -364,22 +335,8 @@ def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, met
         )
 
 
-def _root_refusal(
-    job: Job,
-    file: JobFile,
-    method: Method,
-    nodes_by_name: Mapping[str, Node],
-    busy_nodes: Mapping[str, str],
-    named_root: str,
-) -> str | None:
-    """Return why the node that the job file names for the root cannot take it.
-
-    The result is None if the node can, if it is only busy, or if none is named. Its memory is checked later.
-    """
-    task_needs = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
-    reasons = refusals(nodes_by_name[named_root], task_needs, job, busy_nodes) if named_root else ()
-    problems = merge_problems((named_root, reason.text) for reason in reasons if reason.kind != "busy")
-    return f"topology.parents: {'; '.join(problems)}" if problems else None
+def _free_task_refusal(node: Node, role: str, job: Job) -> Refusal | None:
+    return permission_refusal(node, role, "free", job) or capability_refusal(node, role, job)
 
 
 def _candidates_by_task(
@@ -411,12 +368,8 @@ def _candidates_by_task(
         candidates[task.task] = [node for node in fitting_nodes if node.node not in busy_nodes]
         if file.placement is None:
             best = node_selection.best_node(fitting_nodes, job.roster)
-            best_available = node_selection.best_node(candidates[task.task], job.roster)
-            if (
-                best is not None
-                and best.profile.tier == "cloud"
-                and (best_available is None or best_available.profile.tier != "cloud")
-            ):
+            has_cloud = any(node.profile.tier == "cloud" for node in candidates[task.task])
+            if best is not None and best.profile.tier == "cloud" and not has_cloud:
                 awaited_nodes.append(best.node)  # a cloud node is worth the wait
     return candidates, awaited_nodes
 
@@ -431,8 +384,7 @@ def _combining_data_node(
     if usual is not None and file.evaluation.at_root and file.data.name in usual.profile.datasets:
         return None
     needs = TaskNeeds(task.role.name, "free", worker_bytes(memory_needs_by_role(file, method).values()))
-    refusal = permission_refusal(node, needs.role, "free", job) or capability_refusal(node, needs.role, job)
-    return None if refusal or memory_refusal(node, needs, job) else node
+    return None if _free_task_refusal(node, needs.role, job) or memory_refusal(node, needs, job) else node
 
 
 def _plan_tree(
@@ -443,70 +395,55 @@ def _plan_tree(
     task: TaskNeeds,
     root: str,
     other_task_bytes: Mapping[str, Sequence[int]],
-) -> tuple[str, str | None, tree.Tree]:
-    """Plan the aggregation tree, and return the job's new state, why it must wait (or None) and the tree.
+) -> tree.Tree | tuple[str, str]:
+    """Return the aggregation tree, or else the job's new state and why it must wait.
 
     `task` describes what a cluster head needs. `other_task_bytes` gives, for each node, the memory of each task that
     the job already has there.
     """
-    nodes_by_name = {node.node: node for node in node_table}
-    needs_by_node = {
-        name: replace(
-            task,
-            memory_bytes=worker_bytes([*other_task_bytes.get(name, ()), task.memory_bytes]) if task.memory_bytes else 0,
-        )
-        for name in nodes_by_name
-    }
-    refusals_by_node = {
-        name: refusals(node, needs_by_node[name], job, busy_nodes) for name, node in nodes_by_name.items()
-    }
-    eligible_names = [name for name, reasons in refusals_by_node.items() if not reasons]
+    refusals_by_node: dict[str, tuple[Refusal, ...]] = {}
     max_heads_by_node = {}
-    for name in eligible_names:
-        max_heads = max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes)
-        if max_heads is not None:
-            max_heads_by_node[name] = max_heads
+    for node in node_table:
+        other_bytes = other_task_bytes.get(node.node, ())
+        needs = replace(task, memory_bytes=task.memory_bytes and worker_bytes([*other_bytes, task.memory_bytes]))
+        refusals_by_node[node.node] = refusals(node, needs, job, busy_nodes)
+        if (max_heads := max_tasks_that_fit(node, other_bytes, task.memory_bytes)) is not None:
+            max_heads_by_node[node.node] = max_heads
+    eligible_names = [name for name, reasons in refusals_by_node.items() if not reasons]
     tree_plan = tree.plan_tree(
-        file.specified_topology, job.roster, nodes_by_name, eligible_names, root, max_heads_by_node
+        file.specified_topology, job.roster, node_table.by_name, eligible_names, root, max_heads_by_node
     )
-    if busy := [head.node for head in tree_plan.heads if head.node in busy_nodes]:
-        return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
+    heads = [head.node for head in tree_plan.heads]
+    if busy := [name for name in heads if name in busy_nodes]:
+        return QUEUED, _describe_busy(busy, busy_nodes)
     if file.specified_topology.parents:
-        refused = {
-            head.node: refusals_by_node.get(head.node) or refusals(nodes_by_name.get(head.node), task, job, busy_nodes)
-            for head in tree_plan.heads
-        }
-        problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-        if problems:
-            return WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan
-        return PREPARING, None, tree_plan
+        problems = _describe_refusals(
+            {
+                name: refusals_by_node.get(name) or refusals(node_table.get(name), task, job, busy_nodes)
+                for name in heads
+            }
+        )
+        return (WAITING, f"topology.parents: {problems}") if problems else tree_plan
     if not tree_plan.shortage:
-        return PREPARING, None, tree_plan
+        return tree_plan
     # A layer of the tree lacks heads. They come from one tier or, with MEMBER, from the nodes with data.
     tier = tree_plan.shortage.head_tier
     data_nodes = set(job.roster)
-    candidates = [
-        name
-        for name, node in nodes_by_name.items()
-        if name != root and (name in data_nodes if tier == tree.MEMBER else node.profile.tier == tier)
-    ]
-    refused = {name: refusals_by_node[name] for name in candidates}
-    busy = [name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)]
-    if busy:
-        return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
+    refused = {
+        node.node: refusals_by_node[node.node]
+        for node in node_table
+        if node.node != root and (node.node in data_nodes if tier == tree.MEMBER else node.profile.tier == tier)
+    }
+    if busy := _refused_only_for("busy", refused):
+        return QUEUED, _describe_busy(busy, busy_nodes)
     if not file.nodes.select.names:
         job.roster = []  # nodes that join may make the layer possible
-    problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
-    problems_suffix = f" ({'; '.join(problems)})" if problems else ""
-    return WAITING, f"topology.{tree_plan.shortage.text}{problems_suffix}", tree_plan
+    problems = _describe_refusals(refused)
+    return WAITING, f"topology.{tree_plan.shortage.text}" + (f" ({problems})" if problems else "")
 
 
-def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:
-    """Return, for each node, the bytes of memory that each of its tasks needs, with 0 for an unknown amount.
-
-    `memory_needs` gives those bytes by an assignment's `memory_key`, like `Job.memory_needs`.
-    """
-    return grouped((assignment.node, memory_needs.get(assignment.memory_key, 0)) for assignment in assignments)
+def _describe_refusals(refused: Mapping[str, Sequence[Refusal]]) -> str:
+    return "; ".join(merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons))
 
 
 def _describe_busy(nodes: Sequence[str], busy_nodes: Mapping[str, str]) -> str:

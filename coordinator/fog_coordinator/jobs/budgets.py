@@ -148,12 +148,7 @@ def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
         return ""
     if usage.node:
         return usage.node if usage.node in data_nodes else ""
-    if usage.budget == "bytes":
-        by_node = job.traffic.by_node
-    elif usage.budget == "joules":
-        by_node = job.node_joules
-    else:
-        return ""
+    by_node = {"bytes": job.traffic.by_node, "joules": job.node_joules}.get(usage.budget, {})
     # Not every node measures its energy.
     ranked_usage = sorted((by_node[name], name) for name in data_nodes if name in by_node)
     if len(ranked_usage) < 3:

@@ -39,9 +39,8 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
         for assignment in entry.watched_assignments
         if not assignment.movable and _is_gone_for_good(node_table.get(assignment.node), rules, now)
     ]
-    abandoned_slots = {assignment.slot for assignment in abandoned}
     node_bound_slots = {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
-    return sorted(abandoned_slots - node_bound_slots)
+    return sorted({assignment.slot for assignment in abandoned} - node_bound_slots)
 
 
 def _is_gone_for_good(node: Node | None, rules: Rules, now: float) -> bool:
@@ -68,7 +67,7 @@ def eligible_newcomers(
     ]
     if not candidates:
         return []
-    members = filter(None, map(node_table.get, entry.job.roster))
+    members = node_table.known(entry.job.roster)
     lacking = node_selection.nodes_lacking_data(entry.file, entry.method, [*members, *candidates])
     candidates = [node for node in candidates if node.node not in lacking]
     return eligible_nodes(candidates, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes)
@@ -123,7 +122,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     # Only cluster heads have a `home`, the (site, tier) where they belong.
     head = next((assignment.task for assignment in assignments_on_parent if assignment.home[0]), "")
     # Without a role for the inner nodes of the tree, the method has no cluster heads.
-    if not any(role.bound == "tree" for role in method.roles):
+    if not method.role_names("tree"):
         head = job.root
     for assignment in assignments:
         take_over(job, assignment, newcomer, node_table)

@@ -52,15 +52,14 @@ def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchd
         if involved:
             fleet_state.log(now, job, f"{name} was revoked by {operator}")
         _forget_checkpoints(now, job, name, fleet_state)
-        if involved and job.serves:
-            # Drop the node from a serving job. Nodes that are not in it yet (in its `roster`) may join instead.
-            update_members(now, entry, node_table.all_except(job.roster), fleet_state)
         if involved:
+            if job.serves:  # it drops the node. Nodes that are not in its `roster` yet may join instead
+                update_members(now, entry, node_table.all_except(job.roster), fleet_state)
             entry.unsettled_assignments = None  # makes the reconciler examine all assignments
             Reconciler(fleet_state).reconcile(now, job, [name])
-        # If the job has nodes assigned and a table, and nothing above has changed that table, issue a new one anyway.
-        if involved and job.state in PLACED_STATES and job.view == old_view and old_view > 0:
-            fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
+            # If the job has a table, and nothing above has changed that, issue a new one anyway.
+            if job.state in PLACED_STATES and job.view == old_view > 0:
+                fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
         fleet_state.write_job(job)
     fleet_state.send_changed_desired(now)
 
@@ -84,11 +83,7 @@ def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState
             # Labels are the numbers of a task's checkpoints, in ascending order.
             labels_by_node = job.checkpoints.get(assignment.task, {})
             source = newest_holder({node: labels[-1] for node, labels in labels_by_node.items() if labels})
-            assignment.checkpoint_source = source if source != assignment.node else ""
-            # `last_instance` names the node and the worker process that last ran the task. Forgetting the node makes
-            # the task restart, and so fetch again.
-            _, last_incarnation = assignment.last_instance
-            assignment.last_instance = ("", last_incarnation)
+            assignment.fetch_anew(source)
             action = f"is restored from {source}" if source else "restarts from scratch"
             fleet_state.log(now, job, f"{assignment.task} {action}: its latest checkpoint is on {name}")
         assignment.checkpoint_fetched = False

@@ -24,7 +24,7 @@ from fog_coordinator.planning import planner
 from fog_coordinator.planning.pace import Pace, RoundModel
 from fog_coordinator.state.jobs.job import Job, JobNote
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.jobs.worker_reports import replace_workers, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
@@ -110,7 +110,7 @@ def _replace_file(job: Job, file: JobFile, paced: JobFile, model: RoundModel, no
         job.assignments = [
             replace(each, stateful=job.is_compressed) if each.binding == "tree" else each for each in job.assignments
         ]
-    job.plan = by_cost.current_plan(paced, method_of(paced), job, {node.node: node for node in node_table})
+    job.plan = by_cost.current_plan(paced, method_of(paced), job, node_table.by_name)
     job.runner_up = None
 
 
@@ -131,7 +131,7 @@ def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
     if paced is entry.file:
         return None
     entry.replace_spec(job.spec)
-    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    replace_workers(job, node_table)
     return "the workers start again with settings for the links and speeds that they have measured"
 
 
@@ -149,8 +149,8 @@ def compress_if_link_turned_thin(now: float, entry: JobEntry, fleet_state: Fleet
     # A node announces a new rate only rarely, but each heartbeat has what its traffic has shown.
     rates = {
         node.node: min(filter(None, (node.link.up_bytes_per_s, node.link.down_bytes_per_s)), default=None)
-        for node in map(node_table.get, job.occupied_nodes())
-        if node is not None and node.link is not None
+        for node in node_table.known(job.occupied_nodes())
+        if node.link is not None
     }
     if (model := _round_model(job, file, node_table, rates)) is None or not (thin_node := model.thin_node()):
         return
@@ -184,8 +184,7 @@ def _round_model(
     job: Job, file: JobFile, node_table: NodeTable, rates: Mapping[str, float | None] = {}
 ) -> RoundModel | None:
     """Return None unless the job averages a model of known size. `rates` replace the announced bandwidths."""
-    root = job.assignment_of(job.root)
-    if root is None or not job.roster or "compression" not in method_of(file).sections or file.fits_from_sums:
+    if not job.root_node or not job.roster or "compression" not in method_of(file).sections or file.fits_from_sums:
         return None
     if planner.needs_measurement(file) and not job.blocks:
         return None
@@ -195,7 +194,7 @@ def _round_model(
         return None
     root_profile, *profiles = (
         NodeProfile(each.node, replace(each.effective_facts, bandwidth_bytes_s=rates.get(each.node) or each.bytes_s))
-        for each in by_cost.node_profiles([root.node, *job.roster], {node.node: node for node in node_table})
+        for each in by_cost.node_profiles([job.root_node, *job.roster], node_table.by_name)
     )
     summaries = (worker.examples for worker in workers_of(job, node_table).values() if worker.examples is not None)
     min_share = min_batch_share(file, [each.costs.min_batch_share for each in summaries if each.costs is not UNSET])

@@ -17,8 +17,6 @@ from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.preflight.vocabulary import recompute_layout
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY
-from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_coordinator.state.timeouts import Rules
 
 PAUSE_VIEW_INCREMENT: Final = 1000
 """A pause raises the view by this much.
@@ -43,17 +41,12 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
     """Set the job's state to paused, with no live task and no move in progress."""
     if job.state == RUNNING:
         job.paused_at = now
-    job.state = PAUSED
-    job.since = now
-    job.reason = reason
+    job.enter(now, PAUSED, reason)
     # All current workers become stale, so that one that misses a short pause is replaced like the others.
     job.stale_incarnations = dict(job.max_incarnations)
     for assignment in job.assignments:
-        assignment.incarnation = 0  # no worker runs the task
-        # Drop any planned move to another node, and the timers of an absent or draining node.
-        assignment.successor = ""
-        assignment.preferred_node = ""
-        assignment.away_since = assignment.gone_since = assignment.drain_round = None
+        assignment.stop()
+        assignment.drain_round = None
         if assignment.checkpoint_fetched:  # a move is complete, so the old node's checkpoint is not needed
             assignment.checkpoint_source = ""
             assignment.checkpoint_fetched = False
@@ -61,9 +54,7 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
 
 def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:
     """Put a paused job back into the queue at its old position. `text` is the line for the job's log."""
-    job.state = QUEUED if job.assignments else WAITING
-    job.since = now
-    job.reason = text
+    job.enter(now, QUEUED if job.assignments else WAITING, text)
     fleet_state.log(now, job, text)
     fleet_state.write_job(job)
 
@@ -73,18 +64,9 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
 
     Unlike the workers' checks before the first start, this never fails the job, which now has a model to lose.
     """
-    root = job.assignment_of(job.root)
-    root_node = root.node if root is not None else ""
-    if any(
-        _is_awaited(now, job, name, name == root_node, fleet_state.node_table, fleet_state.rules)
-        for name in job.occupied_nodes()
-    ):
+    if any(_is_awaited(now, job, name, fleet_state) for name in job.occupied_nodes()):
         return
-    job.paused_s = job.total_paused_s(now)
-    job.paused_at = None
-    job.state = RUNNING
-    job.since = now
-    job.reason = ""
+    job.run_on(now)
     if job.cancel_by is not None:  # a cancellation is pending, and its deadline starts anew
         job.cancel_by = now + fleet_state.rules.cancel_s
     # If the coordinator recovered the job from its nodes during the pause, no worker has yet reported the layout of the
@@ -96,13 +78,13 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     fleet_state.write_job(job)
 
 
-def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table: NodeTable, rules: Rules) -> bool:
+def _is_awaited(now: float, job: Job, name: str, fleet_state: FleetState) -> bool:
     """Whether a resumed job must still wait for this node.
 
     A worker has `prepare_s` to start, and an absent node has `return_s` to come back. There is no limit for the node
     of the root task, the one that makes each round final, such as the FedAvg server.
     """
-    node = node_table.get(name)
+    node, rules, is_root_node = fleet_state.node_table.get(name), fleet_state.rules, name == job.root_node
     if node is None or node.state == OFFLINE:
         return is_root_node or now < job.since + rules.return_s
     # A node that is being drained or shut down matters only if a task must still move away from it.
@@ -115,6 +97,4 @@ def _is_awaited(now: float, job: Job, name: str, is_root_node: bool, node_table:
     cannot_take_part = wait_reason == "refused" or (
         wait_reason == "worker" and worker is not None and worker.phase == READY
     )
-    if wait_reason is None or cannot_take_part:
-        return False
-    return is_root_node or now < job.since + rules.prepare_s
+    return wait_reason is not None and not cannot_take_part and (is_root_node or now < job.since + rules.prepare_s)

@@ -68,8 +68,8 @@ class Reconciler:
         running tasks with data that have no move or timeout pending. Setting `entry.unsettled_assignments` to None
         makes the next pass examine all of them.
         """
-        entry = self._fleet_state.job_table[job.id]
         fleet_state = self._fleet_state
+        entry = fleet_state.job_table[job.id]
         # A sealed job is encrypted end to end, and nodes may have gained or lost the right to its key.
         if job.sealed and fleet_state.desired_state.has_membership_changed(
             job, job.participants() if entry.unsettled_assignments is None else nodes
@@ -102,7 +102,7 @@ class Reconciler:
         if view_raised or log_lines:
             fleet_state.write_job(job)
         # The root task, which makes rounds final, may repeat rounds if it has restarted in this view.
-        root = job.assignment_of(job.root)
+        root = job.root_assignment
         if view_raised and root is not None and root.live_since_view == job.view:
             entry.history.last_reported_round = 0
         unsettled = [
@@ -138,7 +138,7 @@ class Reconciler:
 
         Return False if it has failed.
         """
-        job, fleet_state = entry.job, self._fleet_state
+        job, fleet_state, node_table = entry.job, self._fleet_state, self._fleet_state.node_table
         if not job.view:  # it has no table yet
             return True
         if job.serves:
@@ -147,12 +147,12 @@ class Reconciler:
         if job.is_in_progress:  # it is resuming from a pause
             continue_if_ready(now, job, fleet_state)
             return True
-        if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, fleet_state.node_table)):
+        if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, node_table)):
             return self._refuse_job(now, entry, problems)
-        pending, problems = preflight(job, fleet_state.node_table)
+        pending, problems = preflight(job, node_table)
         if problems:
             # If the root's node forbids the job's aggregation strategy, another node may allow it.
-            if log_line := place_root_elsewhere(job, fleet_state.node_table, fleet_state.occupied_by_others(job)):
+            if log_line := place_root_elsewhere(job, node_table, fleet_state.occupied_by_others(job)):
                 fleet_state.raise_view(now, job, log_line)
                 return True
             if not any(pending_node.online for pending_node in pending):
@@ -162,11 +162,11 @@ class Reconciler:
             # The workers' measurements may show that another placement, or another cut of the model, is better.
             busy_nodes = fleet_state.occupied_by_others(job)
             try:
-                log_line = replan(job, entry.file, entry.method, fleet_state.node_table, busy_nodes)
+                log_line = replan(job, entry.file, entry.method, node_table, busy_nodes)
             except StillPlanning:
                 return True
             except ConfigError as error:
-                if not may_fit_later(job, entry.file, fleet_state.node_table, busy_nodes):
+                if not may_fit_later(job, entry.file, node_table, busy_nodes):
                     return self._refuse_job(now, entry, [str(error)])
                 # It frees its nodes, because two such jobs could wait for each other.
                 pause(now, job, fleet_state, "measured: the free nodes have too little memory")
@@ -177,35 +177,30 @@ class Reconciler:
                 entry.invalidate_index()
                 fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table
                 return True
-            if problems := measured_memory_problems(job, entry.method, fleet_state.node_table):
+            if problems := measured_memory_problems(job, entry.method, node_table):
                 return self._refuse_job(now, entry, problems)
-            if reason := oversize_reason(entry.file, entry.method, job.blocks, fleet_state.node_table):
+            if reason := oversize_reason(entry.file, entry.method, job.blocks, node_table):
                 return self._refuse_job(now, entry, [reason])
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
                 amendments = (
-                    amend(entry, fleet_state.node_table)
-                    for amend in (apply_flower_strategy, apply_file_order, apply_measured_pace)
+                    amend(entry, node_table) for amend in (apply_flower_strategy, apply_file_order, apply_measured_pace)
                 )
                 if log_line := "; ".join(filter(None, amendments)):
                     fleet_state.raise_view(now, job, log_line)
                     return True
-                job.inputs = job.inputs or encoded_inputs(job, fleet_state.node_table, fleet_state.credentials.keys)
+                job.inputs = job.inputs or encoded_inputs(job, node_table, fleet_state.credentials.keys)
             except ConfigError as error:
                 return self._refuse_job(now, entry, [str(error)])
-            job.state = RUNNING
-            job.since = now
+            job.enter(now, RUNNING)
             job.started_at = now
-            job.reason = ""
             job.worker_crashes = {}
-            fix_shared_facts(job, fleet_state.node_table)
+            fix_shared_facts(job, node_table)
             recompute_layout(entry)  # encoding categorical columns may have changed the shapes of the model's arrays
             # This line says whether the base (the frozen weights) is sent. That is moot if the method's settings name
             # the layers to share.
-            if base_line := agree_on_base(job, fleet_state.node_table):
-                _, method_settings = plan_of(entry.file)
-                if not entry.method.shared(method_settings):
-                    fleet_state.log(now, job, base_line)
+            if (base_line := agree_on_base(job, node_table)) and not entry.method.shared(plan_of(entry.file)[1]):
+                fleet_state.log(now, job, base_line)
             node_count = len(job.occupied_nodes())
             if skipped_nodes:
                 passed = f"{node_count - len(skipped_nodes)} of {node_count} nodes, without {', '.join(skipped_nodes)}"

@@ -24,7 +24,7 @@ from fog_coordinator.planning.auto_cut import chooses_cuts
 from fog_coordinator.planning.free_tasks import free_tasks, with_settings
 from fog_coordinator.preflight.learners import learner_blocks, record_memory_needs
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.jobs.worker_reports import replace_workers, workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
@@ -80,21 +80,19 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         return ""
     job.runner_up, job.plan = current, better
     job.memory_needs = dict(better.memory) if chooses_cuts(file) else {**job.memory_needs, **better.memory}
-    nodes_by_name = {node.node: node for node in node_table}
     if planner.is_cut_automatic(file) and better.settings != job.planned_settings:
         job.planned_settings = dict(better.settings)
-        workers = workers_of(job, node_table, job.participants())
-        job.stale_incarnations = {name: worker.incarnation for name, worker in workers.items()}
+        replace_workers(job, node_table, job.participants())
         file = with_settings(file, better.settings)
         job.apply_job_file(file, method := method_of(file))
         # The first stages are chosen before their workers have measured their nodes.
         job.replanned = len(better.node_by_task) == 1 or (current is not None and len(current.node_by_task) > 1)
-    nodes = {task: nodes_by_name[name] for task, name in better.node_by_task.items()}
-    if nodes.keys() != {assignment.task for assignment in job.assignments if assignment.binding == "free"}:
-        job.assignments = build_assignments(method, free_tasks(file, method), job.roster, nodes_by_name, nodes)
+    nodes = {task: node_table.by_name[name] for task, name in better.node_by_task.items()}
+    if nodes.keys() != {assignment.task for assignment in job.free_assignments}:
+        job.assignments = build_assignments(method, free_tasks(file, method), job.roster, node_table.by_name, nodes)
     for assignment in job.assignments:
         if (node := nodes.get(assignment.task)) is not None:
-            assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
+            assignment.place_on(node)
             job.assignment_index.reindex(assignment)
     if current is None:
         return f"measured: a step takes {better.seconds * 1000:.1f} ms with {better.title}"
@@ -115,9 +113,9 @@ def measured_memory_problems(job: Job, method: Method, node_table: NodeTable) ->
     if method.segments is None or not job.blocks:
         return []
     problems = []
-    for name in dict.fromkeys(assignment.node for assignment in job.assignments):
-        node = node_table.get(name)
-        if node is not None and 0 < node.profile.memory_bytes < job.memory_on(name):
+    for node in node_table.known(dict.fromkeys(assignment.node for assignment in job.assignments)):
+        name = node.node
+        if 0 < node.profile.memory_bytes < job.memory_on(name):
             roles = " and ".join(assignment.role for assignment in job.assignment_index.on_node(name))
             needed_mb, allowed_mb = job.memory_on(name) / 1e6, node.profile.memory_bytes / 1e6
             remedy = "move the cut, lower train.batch_size, or state the need in resources.memory_mb"
@@ -135,21 +133,16 @@ def relocate(
     Returns:
         A line for the job's log, or '' if no task moves.
     """
-    assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
+    assignments = job.free_assignments
     if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
-    # Wait while a task is not running (its incarnation is 0) or is already moving. A move has a `preferred_node`, or a
-    # `successor`, the node that is being prepared to take the task.
-    if any(
-        not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments
-    ):
+    if any(assignment.is_moving for assignment in assignments):
         return ""
-    nodes_by_name = {node.node: node for node in node_table}
     # If a task has moved, the plan's predictions must be made again.
     if job.plan is not None and any(
         job.plan.node_by_task.get(assignment.task) != assignment.node for assignment in assignments
     ):
-        job.plan = by_cost.current_plan(file, method, job, nodes_by_name) or job.plan
+        job.plan = by_cost.current_plan(file, method, job, node_table.by_name) or job.plan
     candidates = _candidates_by_task(job, node_table, busy_nodes)
     try:
         moves = by_cost.moves_while_running(now, file, method, job, node_table, candidates)
@@ -170,6 +163,5 @@ def _candidates_by_task(job: Job, node_table: NodeTable, busy_nodes: Mapping[str
         assignment.task: eligible_nodes(
             node_table, replace(needs_of_task(job, assignment), memory_bytes=0), job, busy_nodes
         )
-        for assignment in job.assignments
-        if assignment.binding == "free"
+        for assignment in job.free_assignments
     }

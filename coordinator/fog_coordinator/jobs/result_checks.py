@@ -49,7 +49,7 @@ def sender_refusal(entry: JobEntry | None, task: str, node: str) -> str | None:
         return "unknown_job"
     if entry.job.state in ENDED_STATES:
         return ""
-    root = entry.job.assignment_of(entry.job.root)
+    root = entry.job.root_assignment
     is_expected = entry.job.is_in_progress and root is not None and (root.task, root.node) == (task, node)
     return None if is_expected else "not_placed"
 
@@ -74,13 +74,12 @@ def result_problem(
         current_layout: From `agreed_layout`. It is valid besides the one that the job began with.
     """
     records = list(rounds)
-    has_failed = bool(reason)
-    ran_all_rounds = not has_failed and not entry.job.stop_reason
+    ran_all_rounds = not reason and not entry.job.stop_reason
     if problem := _rounds_problem(now, entry, {record.round for record in records}, ran_all_rounds):
         return problem
     if problem := _metrics_problem(entry, [metrics, *(record.numbers for record in records)]):
         return problem
-    return None if has_failed else _models_problem(entry, models, current_layout)
+    return None if reason else _models_problem(entry, models, current_layout)
 
 
 def agreed_layout(job: Job, node_table: NodeTable) -> str:

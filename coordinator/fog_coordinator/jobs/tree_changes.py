@@ -37,11 +37,7 @@ def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState)
     if job.tree_view is UNSET or job.state != RUNNING or job.stop_reason or now < entry.next_tree_search_at:
         return
     rounds_left = job.rounds - entry.history.newest_round
-    # Wait while a task without data, such as a head, is not running (incarnation 0) or is moving to another node.
-    if rounds_left < 2 or any(
-        not assignment.incarnation or assignment.successor or assignment.preferred_node
-        for assignment in job.assignment_index.without_slot
-    ):
+    if rounds_left < 2 or any(assignment.is_moving for assignment in job.assignment_index.without_slot):
         return
     placement = entry.file.placement or PlacementSection()
     margin, hold_s = placement.hysteresis()

@@ -21,7 +21,7 @@ PAUSED_FOR_UPGRADE: Final = "paused for the upgrade of its nodes"
 def outdated_nodes(job: Job, node_table: NodeTable) -> list[Node]:
     """Return the job's nodes that last announced another protocol, connected or not."""
     names = {name for each in job.assignments for name in (each.node, each.checkpoint_source)}
-    nodes = filter(None, map(node_table.get, sorted(names)))
+    nodes = node_table.known(sorted(names))
     return [node for node in nodes if node.protocol != PROTOCOL and not node.revoked]
 
 

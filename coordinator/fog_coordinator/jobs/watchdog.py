@@ -93,7 +93,10 @@ class Watchdog:
                     )
                     fleet_state.end_job(now, job, CANCELLED, f"{CANCELLED_BY_USER}; {reason}")
             if is_full_check and job.state == RUNNING and not job.serves:
-                self._relocate(now, entry)
+                busy_nodes = fleet_state.occupied_by_others(job)
+                if text := relocate(now, job, entry.file, entry.method, fleet_state.node_table, busy_nodes):
+                    fleet_state.log(now, job, text)
+                    fleet_state.schedule_reconcile(now, job)
             if is_full_check or late_join.free_slots(entry, fleet_state.node_table, rules, now):
                 self._assign_slots(now, entry, fleet_state.node_table.all_except(job.roster))
             if is_full_check and job.state == RUNNING:
@@ -142,12 +145,11 @@ class Watchdog:
         Those for which none is free are logged and put on standby.
         """
         job, fleet_state = entry.job, self._fleet_state
-        nodes = [node for name in sorted(entry.newcomers) if (node := fleet_state.node_table.get(name)) is not None]
+        nodes = fleet_state.node_table.known(sorted(entry.newcomers))
         entry.newcomers.clear()
         if not nodes:
             return
-        without_slot = self._assign_slots(now, entry, nodes)
-        if without_slot and (new_standby_nodes := sorted(without_slot.difference(job.standby_nodes))):
+        if new_standby_nodes := sorted(self._assign_slots(now, entry, nodes).difference(job.standby_nodes)):
             still_known = [name for name in job.standby_nodes if fleet_state.node_table.get(name)]
             job.standby_nodes = still_known + new_standby_nodes
             for name in new_standby_nodes:
@@ -190,20 +192,10 @@ class Watchdog:
             fleet_state.schedule_reconcile(now, job)
         return {name for name, text in log_line_by_node.items() if not text}
 
-    def _relocate(self, now: float, entry: JobEntry) -> None:
-        """Start to move tasks that are not tied to data to nodes that have been clearly better for long enough."""
-        job, fleet_state = entry.job, self._fleet_state
-        if text := relocate(
-            now, job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
-        ):
-            fleet_state.log(now, job, text)
-            fleet_state.schedule_reconcile(now, job)
-
 
 def has_root_finished(job: Job, node_table: NodeTable) -> bool:
     """Whether the root task, which delivers the job's result, has finished and its node is available."""
-    assignment = job.assignment_of(job.root)
-    node = node_table.get(assignment.node) if assignment is not None else None
+    node = node_table.get(job.root_node)
     worker = worker_of(job, node)
     return (
         is_available(node)

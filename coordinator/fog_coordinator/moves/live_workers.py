@@ -73,24 +73,22 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
     # A flapping node has restarted its tasks so often that a new instance must wait.
     if node is not None and incarnation != assignment.incarnation and node.is_flapping(now):
         incarnation = 0
+    gone_since, assignment.gone_since = assignment.gone_since, None
     if node is not None and node.revoked:
-        assignment.gone_since = None
         return 0
     if node is not None and node.leaving and not assignment.movable:
-        assignment.gone_since = None
         is_handing_over = job.serving is not None and node.node in job.serving.machines.handing_over
         return incarnation if is_handing_over or is_finishing_round(now, job, assignment, node, rules) else 0
     if assignment.movable or not assignment.incarnation or node is None or (incarnation and not node.awaits_heartbeat):
-        assignment.gone_since = None
         return incarnation
-    if incarnation and assignment.gone_since is None:
-        return incarnation  # a node without a heartbeat yet counts as running its tasks
-    if assignment.gone_since is None:
-        assignment.gone_since = min(now, node.gone_at) if node.state == OFFLINE else now
-    if now < grace_deadline(job, assignment, node, assignment.gone_since, rules):
-        return assignment.incarnation
-    assignment.gone_since = None
-    return 0
+    if gone_since is None:
+        if incarnation:
+            return incarnation  # a node without a heartbeat yet counts as running its tasks
+        gone_since = min(now, node.gone_at) if node.state == OFFLINE else now
+    if now >= grace_deadline(job, assignment, node, gone_since, rules):
+        return 0
+    assignment.gone_since = gone_since
+    return assignment.incarnation
 
 
 def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | None) -> str:
@@ -121,7 +119,7 @@ def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> b
 
     `last_instance` is a (node, incarnation) pair, whose node is empty in that case.
     """
-    worker = node.workers.get(job.id) if node is not None else None
+    worker = worker_of(job, node)
     last_node, _ = assignment.last_instance
     return (
         worker is not None

@@ -25,7 +25,13 @@ from msgspec import UNSET
 from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
 from fog_coordinator.moves.live_workers import is_finishing_round
-from fog_coordinator.moves.recovery import available_replicas, newest_holder, plan_recovery, takeover_time
+from fog_coordinator.moves.recovery import (
+    available_replicas,
+    newest_holder,
+    newest_other_holder,
+    plan_recovery,
+    takeover_time,
+)
 from fog_coordinator.placement import tree
 from fog_coordinator.placement.eligible import (
     eligible_nodes,
@@ -73,7 +79,7 @@ def move_tasks(
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
                 site_changed = assignment.site != node.profile.site
-                assignment.site, assignment.tier = node.profile.site, node.profile.tier
+                assignment.place_on(node)
                 if site_changed and assignment.slot >= 0:
                     log_lines += _reassign_parent(job, assignment)
                     # The node has reconnected and not reported yet, or no worker is known to run the task.
@@ -83,28 +89,26 @@ def move_tasks(
         if job.serves:
             continue
         if not assignment.movable:
-            if assignment.inheritable:
-                log_lines += _hand_over_slot(now, job, assignment, node_table, rules)
-            if assignment.inheritable and assignment.checkpoint_source and not assignment.checkpoint_fetched:
-                log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
-            continue
-        # If a node's worker reports that it cannot take part in the job, remember that beyond the worker's exit.
-        for candidate in (node, node_table.get(assignment.successor)):
-            if candidate is not None and job.state == RUNNING:
-                record_refusal(candidate, job)
-        if assignment.away_since is not None:
-            assignment.successor = ""
-            log_lines += _recover(now, job, assignment, node_table, rules, busy)
-        elif node is not None and job.state == RUNNING and not node.awaits_heartbeat and worker_refusal(node, job):
-            log_lines += _recover(now, job, assignment, node_table, rules, busy)
-        elif node is not None and (
-            node.leaving
-            or permission_refusal(node, assignment.role, assignment.binding, job)
-            or _check_preferred_node(job, assignment, node_table, busy)
-        ):
-            log_lines += _drain(job, assignment, node_table, busy)
+            if not assignment.inheritable:
+                continue
+            log_lines += _hand_over_slot(now, job, assignment, node_table, rules)
         else:
-            assignment.successor = ""
+            # If a node's worker reports that it cannot take part in the job, remember that beyond the worker's exit.
+            for candidate in node_table.known((assignment.node, assignment.successor)) if job.state == RUNNING else ():
+                record_refusal(candidate, job)
+            if node is None or assignment.away_since is not None:
+                assignment.successor = ""
+                log_lines += _recover(now, job, assignment, node_table, rules, busy)
+            elif job.state == RUNNING and not node.awaits_heartbeat and worker_refusal(node, job):
+                log_lines += _recover(now, job, assignment, node_table, rules, busy)
+            elif (
+                node.leaving
+                or permission_refusal(node, assignment.role, assignment.binding, job)
+                or _check_preferred_node(job, assignment, node_table, busy)
+            ):
+                log_lines += _drain(job, assignment, node, node_table, busy)
+            else:
+                assignment.successor = ""
         if assignment.checkpoint_source and not assignment.checkpoint_fetched:
             log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
     return log_lines
@@ -118,9 +122,8 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
     Returns:
         A line for the job's log, or '' if the root stays.
     """
-    assignment = job.assignment_of(job.root)
-    node = node_table.get(assignment.node) if assignment is not None and assignment.movable else None
-    if assignment is None or node is None:
+    assignment = job.root_assignment
+    if assignment is None or not assignment.movable or (node := node_table.get(assignment.node)) is None:
         return ""
     refusal = worker_refusal(node, job)
     if refusal is None or not refusal.text.startswith(STRATEGY_NOT_ALLOWED):
@@ -138,8 +141,7 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
 
 def _is_cluster_head(assignment: Assignment) -> bool:
     """Whether the task is an inner node of the aggregation tree. Only those have a `home`, where they belong."""
-    home_site, _ = assignment.home
-    return bool(home_site)
+    return bool(assignment.home[0])
 
 
 def _head_restarts_slowly(job: Job, assignment: Assignment, node: Node, rules: Rules) -> bool:
@@ -185,19 +187,11 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
         if other.role == assignment.role and other.site == assignment.site and other.node != assignment.node
     )
     live_task_counts = Counter(other.node for other in neighbours if other.incarnation)
-    peers = eligible_nodes(
-        (peer for name in sorted(live_task_counts) if (peer := node_table.get(name)) is not None),
-        needs_of_task(job, assignment),
-        job,
-        {},
-    )
+    peers = eligible_nodes(node_table.known(sorted(live_task_counts)), needs_of_task(job, assignment), job, {})
     if not peers:
         return []
     target = min(peers, key=lambda peer: (live_task_counts[peer.node], tree.connectivity_sort_key(peer)))
-    if is_leaving:
-        source = assignment.node
-    else:
-        source = newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+    source = assignment.node if is_leaving else newest_other_holder(job, assignment, node_table)
     text = (
         f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, "
         f"to its neighbour {target.node}, with its samples"
@@ -208,7 +202,7 @@ def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: No
 
 def _check_preferred_node(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> bool:
     """Return whether placement has found a better node that can still take the task. If not, clear the preference."""
-    node = node_table.get(assignment.preferred_node) if assignment.preferred_node else None
+    node = node_table.get(assignment.preferred_node)
     if node is None or node.node == assignment.node or refusals(node, needs_of_task(job, assignment), job, busy):
         assignment.preferred_node = ""
     return bool(assignment.preferred_node)
@@ -276,19 +270,16 @@ def _recover(
     return [text]
 
 
-def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
+def _drain(job: Job, assignment: Assignment, node: Node, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
     """Prepare a successor for a task whose node drains, and move the task when the successor's worker is ready."""
-    node = node_table.get(assignment.node)
-    refusal = None
-    if node is not None and not node.leaving:
-        refusal = permission_refusal(node, assignment.role, assignment.binding, job)
-    if refusal is not None:
+    if not node.leaving and (refusal := permission_refusal(node, assignment.role, assignment.binding, job)):
         reason = f"{assignment.node} {refusal.text}"
     elif assignment.preferred_node:
         reason = f"{assignment.preferred_node} is better placed"
     else:
         reason = f"{assignment.node} is draining"
-    successor = node_table.get(assignment.successor) if assignment.successor else None
+    log_lines = []
+    successor = node_table.get(assignment.successor)
     if successor is None or not is_available(successor) or worker_refusal(successor, job):
         assignment.successor = ""
         target = _choose_target(job, assignment, node_table, busy, job.replica_holders.get(assignment.task, ""))
@@ -301,9 +292,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
         assignment.successor = target.node
         job.assignment_index.reindex(assignment)
         successor = target
-        log_lines = [f"{reason}: {target.node} is prepared to take {assignment.task}"]
-    else:
-        log_lines = []
+        log_lines.append(f"{reason}: {target.node} is prepared to take {assignment.task}")
     worker = worker_of(job, successor)
     if (
         worker is not None
@@ -328,23 +317,16 @@ def _switch_checkpoint_source(
     if not replicas and not _is_cluster_head(assignment) and not assignment.inheritable:
         return []
     new_source = newest_holder(replicas)
-    assignment.checkpoint_source = new_source if new_source != assignment.node else ""
+    assignment.fetch_anew(new_source)
     job.assignment_index.reindex(assignment)
-    # Forgetting the node on which the task last ran makes it restart, and so fetch again.
-    _, last_incarnation = assignment.last_instance
-    assignment.last_instance = ("", last_incarnation)
     action = f"asks {new_source} for its replica" if new_source else "restarts from scratch"
     return [f"{assignment.task} {action}: the node with its latest checkpoint is gone"]
 
 
 def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -> None:
     """Put a task on a node. `source` is the node with its newest checkpoint, or '' if there is none."""
-    assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
-    assignment.incarnation = 0
-    assignment.successor = ""
-    assignment.preferred_node = ""
-    assignment.away_since = None
-    assignment.gone_since = None
+    assignment.place_on(node)
+    assignment.stop()
     assignment.checkpoint_source = "" if source == node.node else source
     assignment.checkpoint_fetched = False
     if assignment.slot >= 0:
@@ -354,5 +336,4 @@ def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -
 
 def take_over(job: Job, assignment: Assignment, node: Node, node_table: NodeTable) -> None:
     """Give the task of a node that is gone for good to another node, with the newest replica if there is one."""
-    source = newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
-    _assign_to_node(job, assignment, node, source)
+    _assign_to_node(job, assignment, node, newest_other_holder(job, assignment, node_table))

@@ -18,11 +18,12 @@ from fog_coordinator.moves.live_workers import (
     runs_last_instance,
 )
 from fog_coordinator.moves.moves import move_tasks
-from fog_coordinator.moves.recovery import NO_CHECKPOINT, available_replicas, newest_holder, newest_label
+from fog_coordinator.moves.recovery import NO_CHECKPOINT, newest_label, newest_other_holder
 from fog_coordinator.moves.replica_holders import update_replica_holders
 from fog_coordinator.placement.row_consent import row_terms
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
@@ -55,15 +56,13 @@ def update_table(
         assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
     log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
     for assignment in assignments:
-        if job.state == PREPARING:
-            assignment.incarnation = 0
-        else:
-            # A task with data stays live for a grace period after its node or worker has gone.
-            assignment.incarnation = incarnation_with_grace(
-                now, job, assignment, node_table.get(assignment.node), rules
-            )
+        node = node_table.get(assignment.node)
+        # A task with data stays live for a grace period after its node or worker has gone.
+        assignment.incarnation = (
+            0 if job.state == PREPARING else incarnation_with_grace(now, job, assignment, node, rules)
+        )
         # The coordinator may have lost its record of an instance that still runs. That is not a new instance.
-        if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
+        if assignment.incarnation and runs_last_instance(job, assignment, node):
             assignment.last_instance = (assignment.node, assignment.incarnation)
     log_lines += update_replica_holders(now, job, node_table, rules, busy)
     job.row_terms = row_terms(job, node_table)
@@ -82,7 +81,7 @@ def update_table(
             assignment.checkpoint_fetched = False
         if assignment.incarnation:
             assignment.left_reason = ""
-        old_peer = old_peers.get(assignment.task)
+        old_peer, node = old_peers[assignment.task], node_table.get(assignment.node)
         if _is_new_instance(assignment):
             log_lines.append(f"{assignment.task} {'restarts' if assignment.has_run else 'starts'} on {assignment.node}")
             if assignment.has_run:
@@ -91,9 +90,8 @@ def update_table(
             assignment.live_since_view = job.view
             assignment.last_instance = (assignment.node, assignment.incarnation)
             assignment.live_at = now
-            node = node_table.get(assignment.node)
             assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
-            worker = node.workers.get(job.id) if node is not None else None
+            worker = worker_of(job, node)
             # The worker counts its examples by slot, which is a numbered part of the job's data. The section
             # "learner" means that the job has the user's own training code, which may report no examples.
             if worker is not None and worker.examples is not None:
@@ -102,19 +100,17 @@ def update_table(
                 counts = worker.examples.class_counts.get(assignment.slot, ())
                 job_classes = job.inputs.classes if job.inputs is not None else ()
                 assignment.class_counts = renumbered_counts(counts, worker.examples.classes, job_classes)
-        elif assignment.incarnation and old_peer is not None and not old_peer.live:
+        elif assignment.incarnation and not old_peer.live:
             restarted_nodes.add(assignment.node)
-            suffix = _absence_suffix(now, node_table.get(assignment.node), rules)
-            log_lines.append(f"{assignment.task} is back on {assignment.node}{suffix}")
-        elif not assignment.incarnation and old_peer is not None and old_peer.live:
+            log_lines.append(f"{assignment.task} is back on {assignment.node}{_absence_suffix(now, node, rules)}")
+        elif not assignment.incarnation and old_peer.live:
             if assignment.node != old_peer.node:
                 assignment.left_reason = f"it moves to {assignment.node}"
             else:
-                assignment.left_reason = not_live_reason(now, job, assignment, node_table.get(assignment.node))
+                assignment.left_reason = not_live_reason(now, job, assignment, node)
             log_lines.append(f"{assignment.task} left {old_peer.node}: {assignment.left_reason}")
-    for name in restarted_nodes:
-        if (node := node_table.get(name)) is not None:
-            node.record_restart(now)
+    for restarted in node_table.known(restarted_nodes):
+        restarted.record_restart(now)
     return True, log_lines
 
 
@@ -135,9 +131,7 @@ def _fetch_lost_checkpoint(job: Job, assignment: Assignment, node_table: NodeTab
     is_needed = assignment.task == job.root or (job.is_chain and assignment.stateful)
     if not is_needed or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
-    assignment.checkpoint_source = newest_holder(
-        available_replicas(job, assignment.task, node_table, exclude=assignment.node)
-    )
+    assignment.checkpoint_source = newest_other_holder(job, assignment, node_table)
     assignment.checkpoint_fetched = False
     job.assignment_index.reindex(assignment)
     if not assignment.checkpoint_source:

@@ -60,6 +60,11 @@ def newest_holder(replicas: dict[str, int]) -> str:
     return max(replicas, key=lambda name: (replicas[name], name), default="")
 
 
+def newest_other_holder(job: Job, assignment: Assignment, node_table: NodeTable) -> str:
+    """Return the online node with the task's newest checkpoint, other than its own node, or ''."""
+    return newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+
+
 def newest_label(job: Job, assignment: Assignment) -> int:
     """Return the task's newest label on its node and on the node that it fetches from, or `NO_CHECKPOINT`."""
     labels_by_node = job.checkpoints.get(assignment.task, {})
@@ -84,26 +89,23 @@ def plan_recovery(
     A task of a chain waits for its node as long as it would take to repeat the lost rounds, but only `orphan_after_s`
     if its holder can be reached.
     """
+    replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)
+    source = newest_holder(replicas)
+    label = replicas.get(source, 0)
     if job.is_chain and assignment.has_run:
-        replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)
-        source = newest_holder(replicas)
-        label, lost_label = max(0, replicas.get(source, 0)), max(1, newest_label(job, assignment))
+        label, lost_label = max(0, label), max(1, newest_label(job, assignment))
         repeat_s = job.age_s(gone_since) * (1 - label / lost_label)
         wait_s = min(repeat_s, rules.orphan_after_s) if source else repeat_s
         return RecoveryPlan(gone_since + max(wait_s, rules.move_after_s), source if label else "", label)
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
-        replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)
-        source = newest_holder(replicas)
         if not source and not can_restart_fresh:
             return RecoveryPlan(None)
         is_replica_behind = (
-            has_costly_replicas(job)
-            and source != job.spare_node
-            and replicas.get(source, 0) < newest_label(job, assignment)
+            has_costly_replicas(job) and source != job.spare_node and label < newest_label(job, assignment)
         )
         wait_s = rules.orphan_after_s if assignment.dataless_slot or is_replica_behind else rules.move_after_s
-        return RecoveryPlan(gone_since + wait_s, source, replicas.get(source, 0))
+        return RecoveryPlan(gone_since + wait_s, source, label)
     would_lose_state = assignment.has_run and assignment.stateful and not can_restart_fresh
     return RecoveryPlan(gone_since + (rules.orphan_after_s if would_lose_state else rules.move_after_s))
 

@@ -5,9 +5,11 @@ An assignment's `incarnation` is 0 while no worker runs the task. This module do
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 
+from fog_common.grouping import grouped
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.text import format_list
 from fog_coordinator.placement.disk_space import replica_holder_rank
@@ -54,9 +56,7 @@ def update_replica_holders(
 
     # A holder that has only just gone or returned is kept for now. `since` is when the node entered its state.
     recently_changed = {
-        name
-        for name in job.replica_holders.values()
-        if (node := node_table.get(name)) and now - node.since < rules.move_after_s
+        node.node for node in node_table.known(job.replica_holders.values()) if now - node.since < rules.move_after_s
     }
 
     def choose() -> dict[str, str]:
@@ -68,7 +68,7 @@ def update_replica_holders(
             _refusing_nodes(job, node_table),
         )
 
-    root = job.assignment_of(job.root)
+    root = job.root_assignment
     old_holder, old_spare = job.replica_holders.get(job.root, ""), job.spare_node
     if not any(map(is_running, job.assignments)):
         # A spare's worker starts with the others, so that the first rounds do not go without a replica.
@@ -132,7 +132,7 @@ def _choose_holders(
     refusers: Mapping[str, Collection[str]],
 ) -> dict[str, str]:
     """Choose the holders of a cut model. A chain's replicas go to its spare, or else to each other's disks."""
-    root, successor = job.assignment_of(job.root), ""
+    root, successor = job.root_assignment, ""
     if root is not None and may_need_spare(job):
         successor = _choose_successor(job, root, node_table, busy, is_usable, refusers.get(job.root, ()))
     if not job.is_chain:
@@ -220,17 +220,15 @@ def choose_replica_holders(
         The holder of each task for which there is one.
     """
     chosen: dict[str, str] = {}
-    replica_counts: dict[str, int] = {}
+    replica_counts = Counter[str]()
 
     @cache
     def candidates_by_site(role: str) -> dict[str, list[Assignment]]:
         """Return, by site, one assignment of each node that may hold a replica for this role."""
-        sites: dict[str, list[Assignment]] = {}
-        assignment_by_node = {assignment.node: assignment for assignment in job.assignments}
-        for name, assignment in assignment_by_node.items():
-            if is_usable(name) and may_hold_replica(name, role):
-                sites.setdefault(assignment.site, []).append(assignment)
-        return sites
+        by_node = {assignment.node: assignment for assignment in job.assignments}
+        return grouped(
+            (each.site, each) for name, each in by_node.items() if is_usable(name) and may_hold_replica(name, role)
+        )
 
     for assignment in job.assignment_index.stateful:
         replica_holder = job.replica_holders.get(assignment.task, "")
@@ -264,13 +262,13 @@ def choose_replica_holders(
                     disk_rank(candidate.node),
                     candidate.site != assignment.site,
                     candidate.tier != assignment.tier,
-                    replica_counts.get(candidate.node, 0),
+                    replica_counts[candidate.node],
                     candidate.node,
                 )
                 for candidate in candidates
             )
         chosen[assignment.task] = replica_holder
-        replica_counts[replica_holder] = replica_counts.get(replica_holder, 0) + 1
+        replica_counts[replica_holder] += 1
     return chosen
 
 

@@ -41,9 +41,7 @@ MAX_CLUSTERS_SHOWN: Final = 8
 def tree_costs_of(job: Job, file: JobFile, node_table: NodeTable, extra_nodes: Iterable[str] = ()) -> TreeCosts:
     """Build the cost model for trees over the job's assigned nodes and `extra_nodes`."""
     names = sorted({*extra_nodes, *(assignment.node for assignment in job.assignments)})
-    node_profiles = by_cost.node_profiles(
-        names, {name: node for name in names if (node := node_table.get(name)) is not None}
-    )
+    node_profiles = by_cost.node_profiles(names, node_table.by_name)
     # The bytes and FLOPs of one round. `job.blocks` has what a worker measured of the layers of a user's own model.
     work, _ = round_work(file, len(job.roster), job.blocks)
     return TreeCosts(work, node_profiles, job.roster, convert(file.method.get("costs", {}), LinkCosts))
@@ -103,8 +101,7 @@ def best_tree(
     best = TreeSearch(costs, placement, roots, heads).best_tree(current)
 
     def price(parents: Parents) -> float:
-        cost, _ = costs.cost(parents)
-        return objective_value(cost, placement)
+        return objective_value(costs.cost(parents)[0], placement)
 
     return best, price(best), price(current) if current else None
 
@@ -127,11 +124,14 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
     Heads normally have no checkpoint replicas, because a replica would often cross the very links that the tree avoids.
     The replacement of a lost head asks its members again. Only with compression is a replica small enough.
     """
-    nodes_by_name = {name: node for name in parents if (node := node_table.get(name)) is not None}
     root = next(iter(parents))
     # The plan lists the heads. It gives the parent of each head and of each slot as an index into that list.
     tree_plan = tree.plan_tree(
-        Topology(parents={name: head or name for name, head in parents.items()}), job.roster, nodes_by_name, (), root
+        Topology(parents={name: head or name for name, head in parents.items()}),
+        job.roster,
+        node_table.by_name,
+        (),
+        root,
     )
     old_heads = {
         (assignment.node, assignment.layer): assignment
@@ -180,7 +180,7 @@ def assign_first_tree(job: Job, file: JobFile, node_table: NodeTable, taken: Map
     parents, _, _ = best_tree(job, file, node_table, taken)
     root = job.assignment_index.by_task[job.root]
     if (node := node_table.get(next(iter(parents)))) is not None:
-        root.node, root.site, root.tier = node.node, node.profile.site, node.profile.tier
+        root.place_on(node)
     assign_tree(job, parents, node_table)
     # `tree_view` is the version of the placement in which the tree was formed. UNSET keeps the tree from changing.
     job.tree_view = UNSET if key_that_pins_tree(file) else 0

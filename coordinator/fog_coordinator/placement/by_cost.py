@@ -148,10 +148,9 @@ def eligible_for_any_cut(
     """Return the nodes that may take each free role that `cut: auto` can choose, whatever it has chosen so far."""
     method, job = method_of(file), replace(job)
     job.apply_job_file(file, method)
-    roles = (role.name for role in method.roles if role.bound == "free")
     return {
         role: eligible_nodes(node_table, TaskNeeds(role, "free", 0, constraints_of(file, role)), job, busy_nodes)
-        for role in roles
+        for role in method.role_names("free")
     }
 
 
@@ -183,7 +182,7 @@ def choose_placement(
         fallbacks = {task.task: [fallback_node] for task in tasks if not candidates_by_task[task.task]}
         candidates_by_task = {**candidates_by_task, **fallbacks}
     # The roles that are bound to a slot are those of the data tasks.
-    data_worker_bytes = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")
+    data_worker_bytes = worker_bytes(needs.get(role, 0) for role in method.role_names("slot"))
     ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes, method.is_chain)
     if not planner.can_plan(file, block_reports):
         return PlacementChoice(ranked_nodes, reason=shortage)
@@ -193,8 +192,10 @@ def choose_placement(
         return PlacementChoice(reason=shortage)
     if not _chooses_nodes(file):  # keep the best-ranked nodes, and only compute their cost
         candidates_by_task = {task: [node] for task, node in ranked_nodes.items()}
+    data_profiles = node_profiles(roster, nodes_by_name)
     # With `models`, data nodes may train other models than the default one, which is all that the planner can size.
-    data_profiles = _lift_memory_limits(node_profiles(roster, nodes_by_name), set(roster) if file.models else set())
+    if file.models:
+        data_profiles = _without_memory_limits(data_profiles)
     candidates = _candidate_profiles(candidates_by_task)
     permissions = _permissions(file, candidates_by_task, map(nodes_by_name.get, roster), ranked_nodes.get(method.root))
     result = _best_plans(search, file, data_profiles, candidates, block_reports, permissions)
@@ -277,27 +278,23 @@ def _profile_without_worker(node: Node, job: Job) -> NodeProfile:
     return NodeProfile(node.node, replace(node.facts, memory_free_bytes=int(free_bytes)))
 
 
-def _lift_memory_limits(profiles: Iterable[NodeProfile], job_nodes: set[str]) -> list[NodeProfile]:
-    """Remove the memory limit of the nodes in `job_nodes`, where the job's workers have their memory already."""
-    return [profile.without_memory_limit() if profile.node in job_nodes else profile for profile in profiles]
+def _without_memory_limits(profiles: Iterable[NodeProfile]) -> list[NodeProfile]:
+    return [profile.without_memory_limit() for profile in profiles]
 
 
 def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node]) -> PlacementPlan | None:
     """Return the job's current placement as a plan, costed with the latest measurements, or None if it has none."""
     if job.plan is None and not job.blocks:  # `blocks` has the workers' measurements of a custom model
         return None
-    current_nodes = {
-        assignment.task: [nodes_by_name[assignment.node]]
-        for assignment in job.assignments
-        if assignment.binding == "free" and assignment.node in nodes_by_name
-    }
-    if not current_nodes or len(current_nodes) < sum(assignment.binding == "free" for assignment in job.assignments):
+    free = job.free_assignments
+    current_nodes = {each.task: [nodes_by_name[each.node]] for each in free if each.node in nodes_by_name}
+    if not current_nodes or len(current_nodes) < len(free):
         return None
     pinned_file = with_settings(file, job.planned_settings)
     if planner.is_cut_automatic(pinned_file):  # the cut is still to be chosen
         return None
-    data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
-    candidates = [profile.without_memory_limit() for profile in _candidate_profiles(current_nodes)]
+    data_profiles = _without_memory_limits(node_profiles(job.roster, nodes_by_name))
+    candidates = _without_memory_limits(_candidate_profiles(current_nodes))
     result = planner.best_plans(
         pinned_file,
         method,
@@ -318,12 +315,11 @@ def replan_before_start(
     `candidates_by_task` must include the nodes that the tasks are on now. Raise ConfigError if no cut is chosen yet,
     and none fits.
     """
-    current = current_plan(file, method, job, {node.node: node for node in node_table})
+    current = current_plan(file, method, job, node_table.by_name)
     if not _chooses_nodes(file):
         if not planner.is_automatic(file):
             return current, None
-        free = (assignment for assignment in job.assignments if assignment.binding == "free")
-        candidates_by_task = {each.task: [node for node in node_table if node.node == each.node] for each in free}
+        candidates_by_task = {each.task: node_table.known([each.node]) for each in job.free_assignments}
     result = _plans_for_placed_job(file, job, node_table, candidates_by_task)
     best = next(iter(result.plans), None)
     if current is None:
@@ -350,7 +346,7 @@ def moves_while_running(
     if file.placement is None or job.plan is None:
         return {}
     pinned_file = with_settings(file, job.planned_settings)
-    current = current_plan(pinned_file, method, job, {node.node: node for node in node_table})
+    current = current_plan(pinned_file, method, job, node_table.by_name)
     best = next(iter(_plans_for_placed_job(pinned_file, job, node_table, candidates_by_task).plans), None)
     if current is None or best is None:
         return {}
@@ -366,15 +362,12 @@ def moves_while_running(
 def _plans_for_placed_job(
     file: JobFile, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
 ) -> planner.PlanningResult:
-    nodes_by_name = {node.node: node for node in node_table}
-    profiles = {name: _profile_without_worker(node, job) for name, node in nodes_by_name.items()}
+    profiles = {node.node: _profile_without_worker(node, job) for node in node_table}
     roster = [profiles.get(name) or NodeProfile(name) for name in job.roster]
-    if not chooses_cuts(file):  # the data tasks stay as they are
-        roster = _lift_memory_limits(roster, set(job.roster))
+    if not chooses_cuts(file):  # the data tasks stay as they are, and have their memory already
+        roster = _without_memory_limits(roster)
     candidates = [profiles[profile.node] for profile in _candidate_profiles(candidates_by_task)]
-    root = job.assignment_of(job.root)
-    usual_root = nodes_by_name.get(root.node) if root is not None else None
-    permissions = _permissions(file, candidates_by_task, map(nodes_by_name.get, job.roster), usual_root)
+    permissions = _permissions(file, candidates_by_task, node_table.known(job.roster), node_table.get(job.root_node))
 
     def search(question: object, find: Callable[[], planner.PlanningResult]) -> planner.PlanningResult:
         """An answer from before these workers measured their nodes must not serve again."""

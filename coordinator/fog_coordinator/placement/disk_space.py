@@ -85,6 +85,4 @@ def replica_holder_rank(node: Node | None, job: Job) -> int:
     free_bytes = free_disk_bytes(node)
     if free_bytes is not None and free_bytes < disk_requirement(job).checkpoint_bytes:
         return 2
-    if node.profile.sd_card or (node.link is not None and node.link.metered):
-        return 1
-    return 0
+    return 1 if node.profile.sd_card or (node.link is not None and node.link.metered) else 0

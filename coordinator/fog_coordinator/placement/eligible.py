@@ -179,10 +179,10 @@ def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[s
 
     `busy_nodes` maps each occupied node to a job that occupies it.
     """
-    absence = absence_refusal(node)
-    if node is None or absence is not None:
-        return (absence,) if absence is not None else ()
-    return tuple(reason for reason in _run_checks(node, task, job, busy_nodes) if reason is not None)
+    if absence := absence_refusal(node):
+        return (absence,)
+    assert node is not None
+    return tuple(filter(None, _run_checks(node, task, job, busy_nodes)))
 
 
 def eligible_nodes(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> list[Node]:
@@ -263,15 +263,13 @@ def _disk_refusal(node: Node, job: Job) -> Refusal | None:
 
 def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """Refuse a serving node that cannot run this version, or cannot swap in place and lacks the memory for it."""
-    memory = job.node_memory(node.node)
-    batch_size = memory.batch(job.max_batch)
-    active_bytes = job.serving.active.export.session_bytes(batch_size) if job.serving is not None else 0
-    needed_bytes = served.export.session_bytes(batch_size) - active_bytes
-    is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
+    assert job.serving is not None
     if refusal := _scale_refusal(node, served):
         return refusal
-    if node.free_bytes is None or is_split or job.can_swap():
+    if node.free_bytes is None or job.serving.is_cut or job.can_swap():  # of a cut model it gets the blocks that fit
         return None
+    rows = job.node_memory(node.node).batch(job.max_batch)
+    needed_bytes = served.export.session_bytes(rows) - job.serving.active.export.session_bytes(rows)
     return _refuse_if_too_little(needed_bytes, node.free_bytes)
 
 
@@ -352,11 +350,9 @@ def worker_refusal(node: Node, job: Job) -> Refusal | None:
 
 def record_refusal(node: Node, job: Job) -> None:
     """Remember a worker's refusal after the worker has exited, or forget it once a newer worker is ready."""
-    worker = worker_of(job, node)
-    refusal = worker_refusal(node, job)
-    if worker is None:
+    if (worker := worker_of(job, node)) is None:
         return
-    if refusal is not None:
+    if refusal := worker_refusal(node, job):
         job.worker_refusals[node.node] = WorkerRefusal(
             worker.incarnation, node.nonce, _profile_digest(node.profile), truncate_text(refusal.text)
         )
@@ -476,7 +472,7 @@ def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> 
             (slot_task_needs(file, method, group_name) for group_name in ("", *(file.models or ()))),
             key=lambda task: task.memory_bytes,
         )
-    roles = [role.name for role in method.roles if role.bound == "slot"]
+    roles = method.role_names("slot")
     needs = _role_memory_bytes(job_for_group(file, group), method)
     return TaskNeeds(
         max(roles, key=lambda name: needs.get(name, 0), default=""),
@@ -487,7 +483,7 @@ def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> 
 
 def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Collection[str]) -> str | None:
     """Explain why none of these nodes has the memory for the task. Return None if one has, or if none is known."""
-    nodes = [node for name in sorted(names) if (node := node_table.get(name)) is not None]
+    nodes = node_table.known(sorted(names))
     if not nodes or any(memory_refusal(node, task, job) is None for node in nodes):
         return None
     # A node's `facts` are its profile, updated with newer measurements.

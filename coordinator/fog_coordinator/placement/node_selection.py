@@ -140,34 +140,23 @@ def build_assignments(
 
     Every task gets the root as its parent. The inner nodes of an aggregation tree are added later by `placement.tree`.
     """
-    assignments: list[Assignment] = []
-    root = next(role for role in method.roles if role.name == method.root)
+    root = method.role(method.root)
     if root.bound == "slot":  # the role has a data task for each slot
         root_task = f"{root.name}-0"
     else:
         root_task = next((task.task for task in tasks if task.role.name == root.name), root.name)
-    for role in method.roles:
-        if role.bound == "slot":
-            for slot, name in enumerate(nodes):
-                assignments.append(
-                    data_assignment(role.name, slot, name, nodes_by_name.get(name), role.stateful, root_task)
-                )
+    assignments = [
+        data_assignment(role.name, slot, name, nodes_by_name.get(name), role.stateful, root_task)
+        for role in method.roles
+        if role.bound == "slot"
+        for slot, name in enumerate(nodes)
+    ]
     for task in tasks:
-        node = node_by_task[task.task]
-        role = task.role
-        assignments.append(
-            Assignment(
-                task.task,
-                role.name,
-                -1,  # no slot
-                node.node,
-                node.profile.site,
-                node.profile.tier,
-                role.stateful,
-                root_task,
-                index=task.index,
-            )
+        assignment = Assignment(
+            task.task, task.role.name, -1, "", "", "", task.role.stateful, root_task, index=task.index
         )
+        assignment.place_on(node_by_task[task.task])
+        assignments.append(assignment)
     for assignment in assignments:
         if assignment.task == root_task:
             assignment.parent = ""

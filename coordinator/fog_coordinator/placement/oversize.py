@@ -44,9 +44,7 @@ def oversize_reason(file: JobFile, method: Method, blocks: planner.BlockReports,
     if planner.can_plan(file, blocks):
         with suppress(ConfigError):
             needs = planner.requirement_options(file, len(sizes), blocks)[0].memory
-    need, role = max(
-        ((needs.get(role.name, 0), role.name) for role in method.roles if role.bound == "slot"), default=(0, "")
-    )
+    need, role = max(((needs.get(role, 0), role) for role in method.role_names("slot")), default=(0, ""))
     largest = max(sorted(sizes), key=sizes.__getitem__)
     if need <= sizes[largest]:
         return None

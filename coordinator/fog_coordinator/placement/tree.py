@@ -16,7 +16,8 @@ layer are spread over the heads. A single member forms no cluster, and joins the
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Struct, convert
@@ -185,7 +186,7 @@ def _build_layer(
     heads = sorted((node for node in candidates if node.profile.tier == layer.on), key=connectivity_sort_key)
     next_layer: list[_Member] = []
     unclustered: list[_Member] = []
-    clusters_headed: dict[str, int] = {}
+    clusters_headed = Counter[str]()
     for site in sorted({member.site for member in pending_members}):
         group = [member for member in pending_members if member.site == site]
         local_heads = [node for node in heads if node.profile.site == site]
@@ -211,7 +212,7 @@ def _form_clusters(
     heads: Sequence[Node],
     use_all_heads: bool,
     candidates: Sequence[Node],
-    clusters_headed: dict[str, int],
+    clusters_headed: Counter[str],
 ) -> list[_Member]:
     """Group these members into clusters, and return the members of the next layer.
 
@@ -239,9 +240,9 @@ def _form_clusters(
             continue
         node = min(
             possible_heads,
-            key=lambda candidate: (clusters_headed.get(candidate.node, 0), connectivity_sort_key(candidate)),
+            key=lambda candidate: (clusters_headed[candidate.node], connectivity_sort_key(candidate)),
         )
-        clusters_headed[node.node] = clusters_headed.get(node.node, 0) + 1
+        clusters_headed[node.node] += 1
         next_layer.append(_add_head(tree, members, node, layer_number))
     return next_layer
 
@@ -314,37 +315,30 @@ def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes:
 
 
 def add_tree_assignments(
-    assignments: list[Assignment], roles: Sequence[Role], tree: Tree, nodes: Mapping[str, Node], root_task: str
+    assignments: list[Assignment], roles: Sequence[Role], tree: Tree, root_task: str
 ) -> list[Assignment]:
     """Add a task of each of `roles` on every head, set the data tasks' parents, and return all assignments, sorted."""
-    head_ids: list[str] = []
-    heads_per_layer: dict[int, int] = {}
-    for head in tree.heads:
-        heads_per_layer[head.layer] = heads_per_layer.get(head.layer, 0) + 1
-        head_ids.append(f"{head.layer}-{heads_per_layer[head.layer]}")
-    head_tasks = [f"{roles[0].name}-{head_id}" for head_id in head_ids]
-
-    def task(index: int) -> str:
-        return head_tasks[index] if index != ROOT else root_task
-
+    numbers = defaultdict[int, Iterator[int]](lambda: itertools.count(1))  # of the heads in each layer
+    head_ids = [f"{head.layer}-{next(numbers[head.layer])}" for head in tree.heads]
+    tasks = [*(f"{roles[0].name}-{head_id}" for head_id in head_ids), root_task]  # so that index ROOT is the root
     for assignment in assignments:
         if assignment.slot >= 0:
-            assignment.parent = task(tree.parents[assignment.slot])
-    for head_index, head in enumerate(tree.heads):
-        site, tier = (nodes[head.node].profile.site, nodes[head.node].profile.tier) if head.node in nodes else head.home
-        for role in roles:
-            assignment = Assignment(
-                f"{role.name}-{head_ids[head_index]}",
-                role.name,
-                -1,  # no slot
-                head.node,
-                site,
-                tier,
-                stateful=role.stateful,  # whether it has checkpoints to replicate
-                parent=task(head.parent),
-            )
-            assignment.home, assignment.layer = head.home, head.layer
-            assignments.append(assignment)
+            assignment.parent = tasks[tree.parents[assignment.slot]]
+    assignments += [
+        Assignment(
+            f"{role.name}-{head_id}",
+            role.name,
+            -1,  # no slot
+            head.node,
+            *head.home,
+            stateful=role.stateful,  # whether it has checkpoints to replicate
+            parent=tasks[head.parent],
+            home=head.home,
+            layer=head.layer,
+        )
+        for head_id, head in zip(head_ids, tree.heads, strict=True)
+        for role in roles
+    ]
     return sorted(assignments, key=lambda assignment: (assignment.slot, assignment.role))
 
 
@@ -379,22 +373,20 @@ def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:
     That is the head with most of the site's data nodes, preferring those of the same tier. Failing that it is any head
     at the site, and then the root.
     """
-    member_counts: dict[tuple[bool, str], int] = {}
     # Only a head has a site in its `home`, which is (site, tier).
     heads_in_tree = {assignment.task for assignment in job.assignments if assignment.home[0]}
-    for assignment in job.assignments:
-        if assignment.slot >= 0 and assignment.site == site and assignment.parent in heads_in_tree:
-            key = (assignment.tier == tier, assignment.parent)
-            member_counts[key] = member_counts.get(key, 0) + 1
-    if member_counts:
-        _, _, best_head = min((not same_tier, -members, head) for (same_tier, head), members in member_counts.items())
-        return best_head
-    local_heads = sorted(
-        assignment.task
+    member_counts = Counter(
+        (assignment.tier != tier, assignment.parent)
         for assignment in job.assignments
-        if assignment.home[0] == site and any(other.parent == assignment.task for other in job.assignments)
+        if assignment.slot >= 0 and assignment.site == site and assignment.parent in heads_in_tree
     )
-    return local_heads[0] if local_heads else root_task
+    if member_counts:
+        _, _, best_head = min((other_tier, -members, head) for (other_tier, head), members in member_counts.items())
+        return best_head
+    parents = {assignment.parent for assignment in job.assignments}
+    return min(
+        (each.task for each in job.assignments if each.home[0] == site and each.task in parents), default=root_task
+    )
 
 
 def choose_successor(job: Job, assignment: Assignment, candidates: Iterable[Node], replica_holder: str) -> Node | None:

@@ -35,11 +35,7 @@ def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
     tasks: list[FreeTask] = []
     for role in method.roles:
         if role.bound == "free":
-            if isinstance(role.count, int):
-                count = role.count
-            else:
-                _, method_settings = plan_of(file)
-                count = role.count(file, method_settings)
+            count = role.count if isinstance(role.count, int) else role.count(file, plan_of(file)[1])
             tasks += [
                 FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)
             ]

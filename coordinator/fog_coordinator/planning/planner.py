@@ -280,7 +280,7 @@ def best_plans(
         if chooser := planned_chooser(file, value_count, options[0].cycle[0], roster):
             options = tuple(with_codecs(option, chooser) for option in options)
     tasks = free_tasks(file, method)
-    if not tasks or not candidates or (not roster and any(role.bound == "slot" for role in method.roles)):
+    if not tasks or not candidates or (not roster and method.role_names("slot")):
         return PlanningResult(reason=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
     search = PlanSearch(file, method, options, roster, candidates, allowed_nodes or {})
     found_plans = search.plans_for_many_tasks(keep) if len(tasks) > 1 else search.plans_for_one_task(keep)
@@ -302,7 +302,7 @@ class PlanSearch:
         """Shortlist the nodes for each task. `all_candidates` may include nodes with too little memory."""
         self.placement = placement = file.placement or PlacementSection()
         self.options = options
-        self.data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
+        self.data_roles = method.role_names("slot")
         self.tasks = tasks = free_tasks(file, method)
         self.is_chain = method.is_chain
         self.taken_nodes: Collection[str] | None = None
@@ -314,14 +314,10 @@ class PlanSearch:
         effort = len(roster) + BASE_PRICING_EFFORT * (len(options) // 2)  # many cuts count like more data nodes
         self.candidates_by_task: dict[str, list[NodeProfile]] = {}
         for task in tasks:
-            allowed = [
+            fitting = [
                 profile
                 for profile in all_candidates
                 if task.task not in allowed_nodes or profile.node in allowed_nodes[task.task]
-            ]
-            fitting = [
-                profile
-                for profile in allowed
                 if any(self._fits_memory(option, {task.task: profile}) for option in options)
             ]
             self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, effort)
@@ -357,7 +353,9 @@ class PlanSearch:
                 continue
             prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]] = {}
             for assignment in self._assignments_to_price(option, prices):
-                self._record_price(option, assignment, prices)
+                nodes = tuple(profile.node for profile in assignment.values())
+                if nodes not in prices and (price := self._price(option, assignment)) is not None:
+                    prices[nodes] = price, assignment
             priced += [(price, option_index, names, assignment) for names, (price, assignment) in prices.items()]
         priced.sort(key=lambda item: item[:3])  # by price, then option, then the nodes' names
         return [
@@ -380,9 +378,7 @@ class PlanSearch:
             )
             return
         task_flops = [(task.task, self._task_flops(option, task)) for task in self.tasks]
-        current = assign_greedily(
-            task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment)
-        )
+        current = assign_greedily(task_flops, self.candidates_by_task, partial(self._price, option))
         if current is None:
             largest_first = sorted(self.tasks, key=lambda task: -_task_bytes(option, task))
             fits = partial(self._fits_memory, option)
@@ -399,16 +395,6 @@ class PlanSearch:
             if best is None or (best_price is not None and best[0] >= best_price):
                 return
             best_price, current = best
-
-    def _record_price(
-        self,
-        option: Requirements,
-        assignment: dict[str, NodeProfile],
-        prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]],
-    ) -> None:
-        key = tuple(profile.node for profile in assignment.values())
-        if key not in prices and (price := self._price(option, assignment)) is not None:
-            prices[key] = price, assignment
 
     def _task_flops(self, option: Requirements, task: FreeTask) -> float:
         phases = (*option.cycle, *option.beside, *option.round)
@@ -448,22 +434,21 @@ class PlanSearch:
             if task.task in assignment and assignment[task.task].node == profile.node
         ]
         if profile.node in self.data_nodes:  # one worker for all tasks
-            _, data_worker_bytes = self._data_worker_need(option)
-            needs.append(data_worker_bytes)
+            needs.append(self._data_worker_bytes(option))
         return worker_bytes(needs)
 
     def _data_tasks_fit(self, option: Requirements) -> bool:
-        _, needed_bytes = self._data_worker_need(option)
+        needed_bytes = self._data_worker_bytes(option)
         return all(profile.memory_bytes is None or needed_bytes <= profile.memory_bytes for profile in self.roster)
 
-    def _data_worker_need(self, option: Requirements) -> tuple[str, int]:
-        """Return the data role that needs most memory, and the bytes of a worker with all data tasks of a slot."""
-        role = max(self.data_roles, key=lambda role: option.memory.get(role, 0), default="")
-        return role, worker_bytes(option.memory.get(role, 0) for role in self.data_roles)
+    def _data_worker_bytes(self, option: Requirements) -> int:
+        """Return the memory of a worker with all data tasks of a slot."""
+        return worker_bytes(option.memory.get(role, 0) for role in self.data_roles)
 
     def _build_plan(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> PlacementPlan:
         cost = self._cost(option, assignment)
-        profiles_by_node = {node_profile.node: node_profile for node_profile in (*assignment.values(), *self.roster)}
+        profiles_by_node = {profile.node: profile for profile in (*assignment.values(), *self.roster)}
+        profiles = [profiles_by_node[name] for name in sorted(profiles_by_node)]
         task_locations = [f"{task} on {profile.node}" for task, profile in assignment.items()]
         return PlacementPlan(
             title=", ".join(filter(None, (option.title, *task_locations))),
@@ -479,21 +464,20 @@ class PlanSearch:
             micro_batches=option.cycle[0].parts,
             round_steps=option.round_steps,
             unmeasured=tuple(
-                f"{name}: {', '.join(node_profile.unmeasured_fields)}"
-                for name, node_profile in sorted(profiles_by_node.items())
-                if node_profile.unmeasured_fields
+                f"{profile.node}: {', '.join(profile.unmeasured_fields)}"
+                for profile in profiles
+                if profile.unmeasured_fields
             ),
-            assumed_energy=_describe_assumed_energy(
-                [node_profile for _, node_profile in sorted(profiles_by_node.items())]
-            ),
+            assumed_energy=_describe_assumed_energy(profiles),
         )
 
     def describe_shortage(self) -> str:
         """Explain why nothing fits, as in 'server needs 900 MB, largest free is 512 MB on pi-1'."""
         options = [option for option in self.options if self._data_tasks_fit(option)]
         if not options:
-            data_needs = (self._data_worker_need(option) for option in self.options)
-            role, needed_bytes = min(data_needs, key=lambda role_and_bytes: role_and_bytes[1])
+            least = min(self.options, key=self._data_worker_bytes)
+            role = max(self.data_roles, key=lambda role: least.memory.get(role, 0), default="")
+            needed_bytes = self._data_worker_bytes(least)
             too_small = [
                 profile
                 for profile in self.roster

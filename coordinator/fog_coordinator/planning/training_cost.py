@@ -206,7 +206,7 @@ class _CostAccumulator:
         self.profiles_by_role = profiles_by_role
         self.links = links
         self.joules = self.bytes = 0.0
-        self.phase_seconds: dict[str, float] = {}
+        self.phase_seconds = defaultdict[str, float](float)
         colocated = (
             profile
             for profiles in profiles_by_role.values()
@@ -257,13 +257,13 @@ class _CostAccumulator:
             # A separate accumulator times them, so that their energy and traffic are not counted twice.
             head_start = _CostAccumulator(self.requirements, self.profiles_by_role, self.links)
             phase_s = max(arrived_at, phase_s - sum(map(head_start.add_phase, self.requirements.head_start)))
-        self._add_seconds(f"{phase.role} {'evaluates' if phase.rates else 'computes'}", fraction * computed_at)
-        self._add_seconds(f"{phase.role} saves", fraction * (ready_at - computed_at))
+        self.phase_seconds[f"{phase.role} {'evaluates' if phase.rates else 'computes'}"] += fraction * computed_at
+        self.phase_seconds[f"{phase.role} saves"] += fraction * (ready_at - computed_at)
         if phase.to:
-            self._add_seconds(f"{phase.role} to {phase.to}", fraction * (arrived_at - ready_at))
+            self.phase_seconds[f"{phase.role} to {phase.to}"] += fraction * (arrived_at - ready_at)
         if concurrent_phases:
             waiting_s = fraction / phase.parts * (phase_s - arrived_at)
-            self._add_seconds(f"waiting for the {concurrent_phases[0].role}", waiting_s)
+            self.phase_seconds[f"waiting for the {concurrent_phases[0].role}"] += waiting_s
         return phase.often * phase_s
 
     def period_s(self, timed_phases: Sequence[tuple[Phase, float]]) -> float:
@@ -293,9 +293,6 @@ class _CostAccumulator:
     def _checkpoint_s(self, profile: NodeProfile) -> float:
         """Nodes of one machine disturb each other's measurement, so the fastest counts for all."""
         return self._checkpoint_s_by_machine.get(profile.effective_facts.machine, profile.checkpoint_s)
-
-    def _add_seconds(self, name: str, seconds: float) -> None:
-        self.phase_seconds[name] = self.phase_seconds.get(name, 0.0) + seconds
 
     def _active_fraction(self, tasks: int) -> float:
         """Return the fraction of a role's tasks that work in a cycle, for which `chosen` of them are sampled."""
@@ -336,9 +333,7 @@ class _CostAccumulator:
         remote = [profile for profile in others if profile.node != hub.node]
         sent_bytes, seconds = self._hub_traffic(size, hub, [(hub.node, profile.node) for profile in remote], phase.cast)
         active_fraction = self._active_fraction(len(others))
-        self._add_traffic(
-            sent_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, sent_bytes)
-        )
+        self._add_traffic(hub, sent_bytes, remote, size, fraction * active_fraction)
         queue_end = start_at + _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
         times = [transfer_s(phase.node_bytes.get(other.node, size), hub, other, self.links) for other in others]
         return max(start_at + self._quorum_time(times), queue_end)
@@ -356,9 +351,7 @@ class _CostAccumulator:
         remote = [profile for profile in role_profiles if profile.node != hub.node]
         received_bytes, queued_s = self._hub_traffic(size, hub, [(profile.node, hub.node) for profile in remote])
         active_fraction = self._active_fraction(len(role_profiles))
-        self._add_traffic(
-            received_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, received_bytes)
-        )
+        self._add_traffic(hub, received_bytes, remote, size, fraction * active_fraction)
         end_times = [
             seconds + transfer_s(phase.node_bytes.get(profile.node, size), profile, hub, self.links)
             for seconds, profile in zip(ready_times, role_profiles, strict=True)
@@ -380,11 +373,8 @@ class _CostAccumulator:
         return broker_bytes + size * len(direct), seconds
 
     def _add_traffic(
-        self,
-        size: float,
-        fraction: float,
-        endpoints: Iterable[tuple[NodeProfile, float]],
-        hub: tuple[NodeProfile, float],
+        self, hub: NodeProfile, hub_bytes: float, others: Iterable[NodeProfile], size: float, fraction: float
     ) -> None:
-        self.bytes += fraction * size
-        self.joules += fraction * sum(profile.byte_j * moved_bytes for profile, moved_bytes in [*endpoints, hub])
+        """Count the messages of `size` bytes that the `others` exchange with the hub."""
+        self.bytes += fraction * hub_bytes
+        self.joules += fraction * sum([*(profile.byte_j * size for profile in others), hub.byte_j * hub_bytes])

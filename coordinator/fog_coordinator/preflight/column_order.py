@@ -6,7 +6,7 @@ from typing import Final
 
 from fog_coordinator.preflight.consistency import example_sets
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.jobs.worker_reports import replace_workers
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.job.sections import FixedScale
 
@@ -29,5 +29,5 @@ def apply_file_order(entry: JobEntry, node_table: NodeTable) -> str | None:
     if not order or not is_agreed or len("  ".join(order).encode()) > MAX_NAME_BYTES:
         return None
     entry.replace_spec(job.spec | {"data": job.spec["data"] | {"features": list(order)}})
-    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    replace_workers(job, node_table)
     return "the workers start again with the columns in the order of the files"

@@ -9,7 +9,7 @@ values. A job with a Learner is checked in `learners.py` instead.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -55,7 +55,7 @@ def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
 def _comparable_summaries(job: Job, node_table: NodeTable) -> dict[str, ExampleSummary]:
     data = _data_section(job)
     # With a scale for each node or a baseline for each machine, no node's values reach the others.
-    if not data.local or data.scale != "shared" or traits_of((job.spec.get("model") or {}).get("name")).learns_machines:
+    if not data.local or data.scale != "shared" or traits_of(job.model_section.get("name")).learns_machines:
         return {}
     return example_sets(job, node_table).get("", {})
 
@@ -82,17 +82,16 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
     if "learner" in job.spec:
         agree_on_learner(job, node_table)
         return
-    root = job.assignment_of(job.root)  # of the root task, which closes the rounds and delivers the result
-    if root is not None and (node := node_table.get(root.node)) is not None:
+    if (node := node_table.get(job.root_node)) is not None:
         profile = node.profile
         versions = {"foglearn": profile.version, "python": profile.python, **profile.libraries}
         job.versions = dict(list(versions.items())[:MAX_ITEMS])
-    for worker in workers_of(job, node_table).values():
+    workers = workers_of(job, node_table)
+    for worker in workers.values():
         job.classes = job.classes or worker.classes
         job.initial_weights_digest = job.initial_weights_digest or worker.weights_digest
     job.layout = job.layout or _majority_layout(
-        {name: worker.layout for name, worker in workers_of(job, node_table).items()},
-        root.node if root is not None else "",
+        {name: worker.layout for name, worker in workers.items()}, job.root_node
     )
     job.reference_examples = job.reference_examples or reference_summaries(_comparable_summaries(job, node_table))
     if job.inputs is None and (summaries_by_dataset := example_sets(job, node_table)):
@@ -115,22 +114,18 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
     if "" not in sets:
         raise ConfigError(f"no node with data set {data.name} takes part")
     inputs_by_dataset = {
-        name: derive_model_inputs(data, summary_by_node.values(), must_share=_fits_from_sums(job))
+        name: derive_model_inputs(data, summary_by_node.values(), must_share=is_from_sums(job.model_section))
         for name, summary_by_node in sets.items()
     }
     inputs = replace(inputs_by_dataset.pop(""), others=inputs_by_dataset)
-    if is_detector(job.spec.get("model") or {}):
+    if is_detector(job.model_section):
         check_class_count(len(_all_class_names(sets)))
     return replace(inputs, classes=_all_class_names(sets)) if _merges_classes(job) else inputs
 
 
-def _fits_from_sums(job: Job) -> bool:
-    return is_from_sums(job.spec.get("model") or {})
-
-
 def _merges_classes(job: Job) -> bool:
     """Whether the job's classes are those that any node names. Each node then numbers its labels by them."""
-    return is_numpy_model(job.spec.get("model") or {}) and _data_section(job).local and "retrain" not in job.spec
+    return is_numpy_model(job.model_section) and _data_section(job).local and "retrain" not in job.spec
 
 
 def _all_class_names(sets: Mapping[str, Mapping[str, ExampleSummary]]) -> tuple[str, ...]:
@@ -194,7 +189,7 @@ def late_worker_problem(job: Job, node: Node, worker: WorkerState) -> str | None
     ):
         return reason
     if job.initial_weights_digest and worker.weights_digest != job.initial_weights_digest:
-        name = (job.spec.get("model") or {}).get("weights", "")
+        name = job.model_section.get("weights", "")
         return (
             f"its file of model.weights {name} is {worker.weights_digest or 'none'}, "
             f"but the job began with {job.initial_weights_digest}; copy it from another node and restart its agent"
@@ -251,10 +246,7 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
     shape_groups = group_by_value({name: (summary.shape, summary.features) for name, summary in examples.items()})
     if len(shape_groups) > 1:
         representatives = [examples[nodes[0]] for nodes in shape_groups]
-        groups = "; ".join(
-            f"{_format_nodes_have(nodes)} {_describe_shape(examples[nodes[0]], *representatives)}"
-            for nodes in shape_groups
-        )
+        groups = _describe_groups(shape_groups, lambda node: _describe_shape(examples[node], *representatives))
         if any(summary.image for summary in representatives):
             return f"the nodes' images differ: {groups}; set model.input_shape, to which all are then resized"
         return (
@@ -268,9 +260,7 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
     # By now all nodes have the same columns, so those of the first will do.
     columns = examples[shape_groups[0][0]].features if has_columns else ()
     for column in columns:
-        kind_groups = group_by_value({name: node_kinds.get(column) for name, node_kinds in kinds.items()})
-        if len(kind_groups) > 1:
-            groups = "; ".join(f"{_format_nodes_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in kind_groups)
+        if groups := _differences({name: f"{node_kinds.get(column)}s" for name, node_kinds in kinds.items()}):
             return (
                 f"column {column} is not of one kind on all nodes: {groups}; "
                 "name its kind in data.kinds, or leave it out with data.ignore"
@@ -286,19 +276,14 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
                 f"the nodes' windows differ: {fastest_node} has {fastest_windows}; {node} has {windows}; "
                 "set data.windows.period to resample the rows to one rate, and write their times in one unit"
             )
-    bits_by_node = {name: summary.image.bits or 16 for name, summary in examples.items() if summary.image}
-    if len(bit_groups := group_by_value(bits_by_node)) > 1:
-        groups = "; ".join(f"{_format_nodes_have(nodes)} {bits_by_node[nodes[0]]} bits" for nodes in bit_groups)
+    if groups := _differences({name: f"{each.image.bits or 16} bits" for name, each in examples.items() if each.image}):
         return f"the nodes' 16-bit images seem to differ in depth: {groups}; set data.image.bits to that of the camera"
     decoding_by_node = {
         name: (summary.image, summary.text) for name, summary in examples.items() if summary.image or summary.text
     }
     decoding_groups = group_by_value(decoding_by_node)
     if len(decoding_groups) > 1:
-        groups = "; ".join(
-            f"{_format_nodes_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}"
-            for nodes in decoding_groups
-        )
+        groups = _describe_groups(decoding_groups, lambda node: examples[node].image or examples[node].text)
         return (
             f"the nodes read their images or texts in different ways: {groups}; "
             "name the column of a text in data.features"
@@ -306,10 +291,7 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
     # A well-known data set has a fixed scaling where it is stored as bytes, so `shift` shows how a node stores it.
     shift_groups = group_by_value({name: summary.shift for name, summary in examples.items()})
     if len(shift_groups) > 1:
-        groups = "; ".join(
-            f"{_format_nodes_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}"
-            for nodes in shift_groups
-        )
+        groups = _describe_groups(shift_groups, lambda node: "bytes" if examples[node].shift else "other values")
         return f"data set {data} is usually stored as bytes (0 to 255): {groups}; give every node the same files"
     return None
 
@@ -325,7 +307,7 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     if _merges_classes(job) and all(class_set.digest for class_set in classes.values()):
         sets = example_sets(job, node_table)
         names_by_node = {node: summary.classes for node, summary in sets.get("", {}).items()}
-        check_names = box_classes_problem if is_detector(job.spec.get("model") or {}) else spelling_problem
+        check_names = box_classes_problem if is_detector(job.model_section) else spelling_problem
         if problem := check_names(names_by_node):
             return problem
         names = _all_class_names(sets)
@@ -335,9 +317,7 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
                 f"set model.classes: {len(names)}, or correct the names that should be the same"
             )
     elif len(meaning_groups) > 1:
-        groups = "; ".join(
-            f"{_format_nodes_have(nodes)} {_describe_classes(classes[nodes[0]])}" for nodes in meaning_groups
-        )
+        groups = _describe_groups(meaning_groups, lambda node: _describe_classes(classes[node]))
         return (
             f"the nodes' labels do not mean the same: {groups}; "
             "give every node all classes under the same names, or number them from 0"
@@ -356,30 +336,35 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
 def _public_data_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return a problem unless all data nodes have the same public rows."""
     digests = {
-        name: worker.classes.public_data_digest
+        name: worker.classes.public_data_digest or "none"
         for name, worker in workers_of(job, node_table).items()
         if worker.classes
     }
-    digest_groups = group_by_value(digests)
-    if len(digest_groups) < 2:
+    if not (groups := _differences(digests)):
         return None
-    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in digest_groups)
     return f"the samples of data.public are not the same on all nodes: {groups}; copy the files of one node to all"
 
 
 def _weights_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return a problem unless all nodes have the same initial weights."""
-    digests = {name: worker.weights_digest for name, worker in workers_of(job, node_table).items()}
-    digest_groups = group_by_value(digests)
-    if len(digest_groups) < 2:
+    digests = {name: worker.weights_digest or "none" for name, worker in workers_of(job, node_table).items()}
+    if not (groups := _differences(digests)):
         return None
-    name = (job.spec.get("model") or {}).get("weights", "")
-    groups = "; ".join(f"{_format_nodes_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in digest_groups)
+    name = job.model_section.get("weights", "")
     return f"model.weights {name} is not the same file on all nodes: {groups}; copy one of them to all"
 
 
-def _format_nodes_have(nodes: list[str]) -> str:
-    return f"{format_list(nodes, 4)} {'has' if len(nodes) == 1 else 'have'}"
+def _describe_groups(groups: Iterable[list[str]], describe: Callable[[str], object]) -> str:
+    """Say what the nodes of each group have, which is what `describe` says of its first node."""
+    return "; ".join(
+        f"{format_list(nodes, 4)} {'has' if len(nodes) == 1 else 'have'} {describe(nodes[0])}" for nodes in groups
+    )
+
+
+def _differences(texts: Mapping[str, str]) -> str:
+    """Say which nodes have which of these things, or return '' if all have the same."""
+    groups = group_by_value(texts)
+    return _describe_groups(groups, texts.get) if len(groups) > 1 else ""
 
 
 def _describe_shape(examples: ExampleSummary | Inputs, *others: ExampleSummary | Inputs) -> str:

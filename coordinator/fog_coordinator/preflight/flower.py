@@ -14,7 +14,7 @@ from fog_common.wire.data.inputs import FlowerStrategy
 from fog_common.wire.text import format_list
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.jobs.worker_reports import replace_workers, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.job.flower import describe_strategy, format_call, validate_arguments
 from fog_learning.job.sections import job_spec
@@ -42,8 +42,7 @@ def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
     if amended is None:  # the strategy needs no settings, or the job already chooses its own aggregation
         return None
     entry.replace_spec(job_spec(amended))
-    # An incarnation number identifies a worker process. Marking it as stale has the worker replaced.
-    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    replace_workers(job, node_table)
     return f"the workers start again with the ServerApp's strategy, {describe_strategy(amended)}"
 
 

@@ -159,12 +159,9 @@ def _compare_declarations(job: Job, node_table: NodeTable) -> None:
 def _versions(job: Job, node_table: NodeTable) -> dict[str, str]:
     """Return the library versions on the training nodes. Where they differ all are listed, the most common first."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for name in dict.fromkeys(job.roster):  # the roster lists the node of each part of the data
-        if (node := node_table.get(name)) is None:
-            continue
+    for node in node_table.known(dict.fromkeys(job.roster)):
         worker = node.workers.get(job.id)
-        data_summary = worker.examples if worker is not None else None
-        libraries = data_summary.libraries if data_summary is not None and data_summary.libraries is not UNSET else {}
+        libraries = (worker.examples.libraries if worker and worker.examples else None) or {}
         for library, version in {"foglearn": node.profile.version, **libraries}.items():
             counts[library][version] += 1
     # Common libraries come first, so that one node cannot crowd out those of the others.

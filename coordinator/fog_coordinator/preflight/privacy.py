@@ -29,8 +29,8 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
 
     As a side effect, set `job.simulated` if any node derives its secrets from a seed, so that they protect nothing.
     """
-    nodes = (node_table.get(name) for name in job.participants())
-    job.simulated = any(node is not None and node.online and node.profile.privacy == "simulated" for node in nodes)
+    nodes = node_table.known(job.participants())
+    job.simulated = any(node.online and node.profile.privacy == "simulated" for node in nodes)
     if not file.privacy.secure:
         return []
     if reason := too_few_nodes_reason(file, len(job.roster)) or _cluster_problem(job, file):

@@ -6,7 +6,7 @@ lists the nodes that hold the data.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -105,7 +105,7 @@ def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
 
 
 def skippable_nodes(
-    now: float, job: Job, file: JobFile, pending: Iterable[PendingNode], rules: Rules
+    now: float, job: Job, file: JobFile, pending: Collection[PendingNode], rules: Rules
 ) -> tuple[str, ...] | None:
     """Return the pending nodes that the job may start without, or None if it must keep waiting.
 
@@ -113,16 +113,13 @@ def skippable_nodes(
     job's quorum (the fraction of data nodes that a round needs) must be below 1, and the remaining nodes must reach it.
     A job that learns machines also starts without those that stay absent, since the others' baselines do not need them.
     """
-    pending_nodes = list(pending)
-    names = {item.node for item in pending_nodes}
+    names = {item.node for item in pending}
     if not names:
         return ()
-    are_lost = file.learns_machines and all(
-        not item.online and now - item.since >= LOST_NODE_S for item in pending_nodes
-    )
+    are_lost = file.learns_machines and all(not item.online and now - item.since >= LOST_NODE_S for item in pending)
     needs_all = (
         (file.stragglers.quorum >= 1.0 and not are_lost)
-        or any(item.online and now - item.since < rules.prepare_s for item in pending_nodes)
+        or any(item.online and now - item.since < rules.prepare_s for item in pending)
         or any(assignment.movable and assignment.node in names for assignment in job.assignments)
     )
     ready_count = sum(name not in names for name in job.roster)
@@ -135,7 +132,7 @@ def skippable_nodes(
 
 def small_classes_problem(job: Job, node_table: NodeTable) -> str | None:
     """Return None also if a node keeps its counts to itself. The job's server then finds such a class in the sums."""
-    if not traits_of((job.spec.get("model") or {}).get("name")).sums_by_class:
+    if not traits_of(job.model_section.get("name")).sums_by_class:
         return None
     counts: dict[str, list[int]] = {}
     for summary in (worker.examples for worker in workers_of(job, node_table).values() if worker.examples):

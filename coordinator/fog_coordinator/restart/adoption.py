@@ -104,6 +104,9 @@ class Adoption:
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
+        self._desired_state = fleet_state.desired_state
+        self._job_table = fleet_state.job_table
+        self._node_table = fleet_state.node_table
         self._last_asked_at: dict[tuple[str, bool], float] = {}
         """The time of the last request, by the job and by whether the node has only a partial table.
 
@@ -122,20 +125,17 @@ class Adoption:
 
         For a training job one node is asked at a time. For a serving job every node is asked.
         """
-        job_table, rules = self._fleet_state.job_table, self._fleet_state.rules
         for worker in node.workers.values():
-            if worker.phase != READY:
-                continue
-            entry = job_table.get(worker.job)
-            if entry is not None and 0 < worker.view <= entry.job.view:
+            entry = self._job_table.get(worker.job)
+            if worker.phase == READY and entry is not None and 0 < worker.view <= entry.job.view:
                 entry.up_to_date_nodes.add(node.node)
         jobs = []
-        reported_jobs = self._fleet_state.desired_state.reported_jobs(node)
-        for job in self._fleet_state.desired_state.jobs_to_adopt(node):
-            entry = None if job in node.namesakes else job_table.get(job)
+        reported_jobs = self._desired_state.reported_jobs(node)
+        for job in self._desired_state.jobs_to_adopt(node):
+            entry = None if job in node.namesakes else self._job_table.get(job)
             is_serving_job = job in self._pending_tables or (entry is not None and entry.job.serves)
             request_key = (f"{job}/{node.node}" if is_serving_job else job, reported_jobs[job].partial_table)
-            if now - self._last_asked_at.get(request_key, float("-inf")) < rules.resend_s:
+            if now - self._last_asked_at.get(request_key, float("-inf")) < self._fleet_state.rules.resend_s:
                 continue
             jobs.append(job)
             _remember(self._last_asked_at, request_key, now)
@@ -150,20 +150,19 @@ class Adoption:
 
     def on_job_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
         """Handle a node's records of ended jobs. They end a job in the journal only if it was adopted."""
-        fleet_state = self._fleet_state
         for end in ends:
-            entry = fleet_state.job_table.get(end.job)
+            entry = self._job_table.get(end.job)
             job = entry.job if entry is not None and entry.job.submitted_at == end.submitted_at else None
             if job is None:
-                is_relevant = (end.job, end.submitted_at) not in fleet_state.desired_state.ended_jobs
+                is_relevant = (end.job, end.submitted_at) not in self._desired_state.ended_jobs
             else:
                 is_relevant = job.adopted and job.state not in ENDED_STATES
-            if not is_relevant or not fleet_state.desired_state.table_mac.verify_job_end(end):
+            if not is_relevant or not self._desired_state.table_mac.verify_job_end(end):
                 continue
             if job is None:
-                fleet_state.desired_state.record_ended(end.job, end.submitted_at)
+                self._desired_state.record_ended(end.job, end.submitted_at)
             else:
-                fleet_state.end_job(
+                self._fleet_state.end_job(
                     now,
                     job,
                     CANCELLED,
@@ -172,23 +171,20 @@ class Adoption:
 
     def nodes_with_job(self, name: str) -> list[Node]:
         """Return the nodes that run or store a job that the coordinator does not know."""
-        if name in self._fleet_state.job_table:
+        if name in self._job_table:
             return []
-        return [
-            node for node in self._fleet_state.node_table if name in self._fleet_state.desired_state.jobs_to_adopt(node)
-        ]
+        return [node for node in self._node_table if name in self._desired_state.jobs_to_adopt(node)]
 
     def is_name_held(self, name: str) -> bool:
         """Whether some node has a job of this id that the coordinator does not know."""
-        return bool(self.nodes_with_job(name)) or any(name in node.namesakes for node in self._fleet_state.node_table)
+        return bool(self.nodes_with_job(name)) or any(name in node.namesakes for node in self._node_table)
 
     def discard_job(self, name: str) -> bool:
         """End a job that only the nodes know, and return whether there was one of this name."""
-        desired_state = self._fleet_state.desired_state
         nodes = self.nodes_with_job(name)
         for node in nodes:
-            desired_state.record_ended(name, desired_state.reported_jobs(node)[name].submitted_at)
-            desired_state.mark_changed(node.node)
+            self._desired_state.record_ended(name, self._desired_state.reported_jobs(node)[name].submitted_at)
+            self._desired_state.mark_changed(node.node)
         return bool(nodes)
 
     def on_tables(self, now: float, node: Node, tables: Iterable[DesiredJob], in_grace_period: bool) -> None:
@@ -196,14 +192,13 @@ class Adoption:
 
         `in_grace_period` says that the coordinator has only just started, so that more nodes may still report.
         """
-        fleet_state = self._fleet_state
         for table in tables:
-            entry = fleet_state.job_table.get(table.job)
-            is_authentic = fleet_state.desired_state.table_mac.verify(table)
+            entry = self._job_table.get(table.job)
+            is_authentic = self._desired_state.table_mac.verify(table)
             if is_authentic and entry is not None and table.placement.view > entry.job.view:
                 entry.distrusted_nodes.discard(node.node)
                 self._first_asked_at.pop((node.node, table.job), None)
-            if table.job not in fleet_state.desired_state.jobs_to_adopt(node):
+            if table.job not in self._desired_state.jobs_to_adopt(node):
                 continue
             if is_authentic and entry is not None and table.job in node.namesakes:
                 if not self._free_name(now, node, entry.job, table):
@@ -218,21 +213,21 @@ class Adoption:
                 _remember(self.unadoptable, table.job, reason)
             elif (
                 entry is None
-                and fleet_state.job_table.would_be_pruned(table.submitted_at, fleet_state.rules.keep_jobs)
+                and self._job_table.would_be_pruned(table.submitted_at, self._fleet_state.rules.keep_jobs)
                 and not self._should_pause(table)  # a job may stay paused while any number of others end
             ):
                 # The job is so old that its record would have been removed by now. Its workers are told to end.
-                fleet_state.job_table.forgotten.add(table.job)
-                fleet_state.desired_state.record_ended(table.job, table.submitted_at)
-                fleet_state.desired_state.mark_changed(node.node)
+                self._job_table.forgotten.add(table.job)
+                self._desired_state.record_ended(table.job, table.submitted_at)
+                self._desired_state.mark_changed(node.node)
             elif entry is not None and entry.job.submitted_at != table.submitted_at:
                 # The table is of an earlier job of this name, whose worker reports no submission time and must end.
                 entry.job.view = max(entry.job.view, table.placement.view)
-                fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
-                if fleet_state.desired_state.reported_jobs(node)[table.job].view > entry.job.view:
+                self._fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
+                if self._desired_state.reported_jobs(node)[table.job].view > entry.job.view:
                     entry.distrusted_nodes.add(node.node)
             elif not (should_pause := self._should_pause(table)) and (
-                unadmitted_names := unadmitted_nodes(fleet_state.node_table, live_nodes)
+                unadmitted_names := unadmitted_nodes(self._node_table, live_nodes)
             ):
                 _remember(
                     self.unadoptable,
@@ -252,23 +247,22 @@ class Adoption:
 
     def _free_name(self, now: float, node: Node, job: Job, table: DesiredJob) -> bool:
         """Rename a job so that its namesake, whose `table` is authentic, can be adopted. Return whether it was."""
-        fleet_state = self._fleet_state
-        is_reported_table = table.submitted_at == fleet_state.desired_state.reported_jobs(node)[job.id].submitted_at
-        if not is_reported_table or (job.id, table.submitted_at) in fleet_state.desired_state.ended_jobs:
+        is_reported_table = table.submitted_at == self._desired_state.reported_jobs(node)[job.id].submitted_at
+        if not is_reported_table or (job.id, table.submitted_at) in self._desired_state.ended_jobs:
             return False
         if job.serves and table.deployment is not None and table.submitted_at < job.submitted_at:
             # The later of two serving jobs replaces the earlier, which has no checkpoints to lose.
-            fleet_state.desired_state.record_ended(table.job, table.submitted_at)
+            self._desired_state.record_ended(table.job, table.submitted_at)
             return False
-        if job.is_in_progress or job.id in fleet_state.ending_jobs:
+        if job.is_in_progress or job.id in self._fleet_state.ending_jobs:
             _remember(
                 self.unadoptable, job.id, f"it is taken over when that one has ended (`fogctl job stop {job.id}`)"
             )
             return False
         self.unadoptable.pop(job.id, None)
-        new_id = free_job_id(job.name, lambda name: name in fleet_state.job_table or self.is_name_held(name))
+        new_id = free_job_id(job.name, lambda name: name in self._job_table or self.is_name_held(name))
         reason = f"{node.node} has returned with another job named {job.id}, which this coordinator did not know"
-        fleet_state.rename_job(now, job, new_id, reason)
+        self._fleet_state.rename_job(now, job, new_id, reason)
         return True
 
     def _should_pause(self, table: DesiredJob) -> bool:
@@ -280,24 +274,22 @@ class Adoption:
         """
         if table.pause is not UNSET:
             return True
-        entry = self._fleet_state.job_table.get(table.job)
+        entry = self._job_table.get(table.job)
         if table.deployment is not None or table.placement.stop or (entry is not None and entry.job.state != PAUSED):
             return False
         return not any(
-            node.online and not node.awaits_heartbeat and table.job in node.workers
-            for node in self._fleet_state.node_table
+            node.online and not node.awaits_heartbeat and table.job in node.workers for node in self._node_table
         )
 
     def _on_partial_table(self, now: float, node: Node, table: DesiredJob, in_grace_period: bool) -> None:
         """Handle a part of a newer table. It is used only once the full table has failed to arrive in time."""
-        fleet_state = self._fleet_state
         partial_table = table.placement
         _remember(self._partial_since, table.job, self._partial_since.get(table.job, now))
         if in_grace_period or now - self._partial_since[table.job] <= TABLE_TIMEOUT_S:
             return
-        entry = fleet_state.job_table.get(table.job)
+        entry = self._job_table.get(table.job)
         if entry is not None and entry.job.assignments:
-            full_table = _merge_tables(fleet_state.desired_state.placement(entry.job), partial_table)
+            full_table = _merge_tables(self._desired_state.placement(entry.job), partial_table)
             if full_table is not None:
                 self._adopt(now, node.node, table, full_table)
                 return
@@ -316,12 +308,11 @@ class Adoption:
 
     def _on_serving_table(self, now: float, node: Node, table: DesiredJob) -> None:
         """Handle a node's part of the table of a serving job."""
-        fleet_state = self._fleet_state
-        entry = self._fleet_state.job_table.get(table.job)
+        entry = self._job_table.get(table.job)
         is_newer = (
             entry is None
             or table.placement.view > entry.job.view
-            or fleet_state.desired_state.lacks_assignment(entry.job, node.node)
+            or self._desired_state.lacks_assignment(entry.job, node.node)
         )
         if not is_newer or [peer.node for peer in _receiver_rows(table)] != [node.node]:
             if entry is not None:
@@ -335,9 +326,9 @@ class Adoption:
         if entry is None or entry.job.state != RUNNING:
             leading_node = min(tables, key=lambda name: _authority_sort_key(tables[name]))
             self._adopt(now, leading_node, tables.pop(leading_node))
-        if tables and (entry := fleet_state.job_table.get(table.job)) is not None:
+        if tables and (entry := self._job_table.get(table.job)) is not None:
             entry.received_tables |= tables
-            fleet_state.schedule_reconcile(now, entry.job)
+            self._fleet_state.schedule_reconcile(now, entry.job)
             if has_several_tables:  # adopt the rest now, before any node is sent a table that lacks them
                 self.adopt_serving_tables(now, entry)
 
@@ -368,39 +359,36 @@ class Adoption:
         return self._pending_tables.pop(table.job).tables
 
     def _may_send_table(self, name: str, job: str) -> bool:
-        node = self._fleet_state.node_table.get(name)
+        node = self._node_table.get(name)
         return (
             node is None
             or node.state == UNKNOWN
-            or (node.online and (node.awaits_heartbeat or job in self._fleet_state.desired_state.jobs_to_adopt(node)))
+            or (node.online and (node.awaits_heartbeat or job in self._desired_state.jobs_to_adopt(node)))
         )
 
     def adopt_serving_tables(self, now: float, entry: JobEntry) -> None:
         """Adopt all the rows that the nodes of a serving job have sent, in one step."""
         received_tables, entry.received_tables = entry.received_tables, {}
-        if received_tables and entry.job.state == RUNNING:
-            for table in sorted(received_tables.values(), key=_authority_sort_key):
-                _adopt_serving_row(now, entry.job, table, entry.file, entry.method)
-            # The tables lack the other nodes' input normalisation (scales) and the tasks' memory capacities.
-            restore_from_registry(entry.job.serving, self._fleet_state.models)
-            restore_capacities(entry.job, self._fleet_state.node_table)
-            self._fleet_state.log(now, entry.job, f"taken over from {format_list(sorted(received_tables))}")
-            if any(
-                table.deployment is not None and table.deployment.active.split is not None
-                for table in received_tables.values()
-            ):
-                # The nodes' tables now have more rows, which a worker reads only under a new view.
-                entry.job.view += 1
-            self._fleet_state.desired_state.forget_tables(entry.job)
-            self._fleet_state.reindex_job(now, entry.job)
-            self._fleet_state.write_job(entry.job)
+        job, fleet_state = entry.job, self._fleet_state
+        if not received_tables or job.state != RUNNING:
+            return
+        for table in sorted(received_tables.values(), key=_authority_sort_key):
+            _adopt_serving_row(now, job, table, entry.file, entry.method)
+        # The tables lack the other nodes' input normalisation (scales) and the tasks' memory capacities.
+        restore_from_registry(job.serving, fleet_state.models)
+        restore_capacities(job, self._node_table)
+        fleet_state.log(now, job, f"taken over from {format_list(sorted(received_tables))}")
+        if any(table.deployment and table.deployment.active.split for table in received_tables.values()):
+            job.view += 1  # the nodes' tables now have more rows, which a worker reads only under a new view
+        self._desired_state.forget_tables(job)
+        fleet_state.reindex_job(now, job)
+        fleet_state.write_job(job)
 
     def describe_unknown_jobs(self, node: Node) -> list[str]:
         """Return a line for an operator about each unknown job that the node runs or stores."""
         if not node.online:
             return []
-        fleet_state = self._fleet_state
-        jobs = [job for job in fleet_state.desired_state.jobs_to_adopt(node) if job not in fleet_state.job_table]
+        jobs = [job for job in self._desired_state.jobs_to_adopt(node) if job not in self._job_table]
         lines = [
             f"holds another job named {job} than the one that is listed, and takes no part in the listed one: "
             + self.unadoptable.get(job, "its table has not arrived yet")
@@ -416,9 +404,7 @@ class Adoption:
 
     def _have_all_reported(self, table: DesiredJob, should_pause: bool) -> bool:
         """Whether every node with a live task has reported what it runs. For a job to be paused, all tasks count."""
-        nodes = [
-            self._fleet_state.node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause
-        ]
+        nodes = [self._node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause]
         return all(node is not None and node.online and not node.awaits_heartbeat for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob, merged: Placement | None = None) -> None:
@@ -428,7 +414,7 @@ class Adoption:
         """
         fleet_state = self._fleet_state
         name = table.job
-        has_old_data_rules = fleet_state.desired_state.table_mac.has_old_data_rules(table)
+        has_old_data_rules = self._desired_state.table_mac.has_old_data_rules(table)
         table = replace(table, placement=merged or table.placement)
         try:
             file, method = fleet_state.check_job(table.spec)
@@ -436,17 +422,17 @@ class Adoption:
             _remember(self.unadoptable, name, f"this version cannot read its job file: {error}")
             return
         try:
-            table = replace(table, inputs=fleet_state.desired_state.job_keys.decrypt_inputs(table))
+            table = replace(table, inputs=self._desired_state.job_keys.decrypt_inputs(table))
         except WireError:
             # The inputs include the vocabulary, the values of categorical columns, which is encrypted.
             _remember(self.unadoptable, name, "its vocabulary was sealed by a coordinator with another key")
             return
         self.unadoptable.pop(name, None)
         self._partial_since.pop(name, None)
-        entry = fleet_state.job_table.get(name)
+        entry = self._job_table.get(name)
         should_pause = self._should_pause(table)
         if entry is None:
-            entry = fleet_state.job_table.add(_job_from_table(now, table, file, method))
+            entry = self._job_table.add(_job_from_table(now, table, file, method))
             # The privacy budget that was spent on the models from which this job starts.
             entry.job.inherited_privacy = inherited_account(table.spec, fleet_state.models)
             fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
@@ -456,19 +442,19 @@ class Adoption:
         stop_reason = job.stop_reason  # a user or a budget may have stopped the job before this table arrived
         adopt_assignments(now, job, table, file, method)
         restore_from_registry(job.serving, fleet_state.models)
-        restore_capacities(job, fleet_state.node_table)
-        job.max_incarnations[node] = max(job.max_incarnations.get(node, 0), table.min_incarnation)
+        restore_capacities(job, self._node_table)
+        job.record_incarnation(node, table.min_incarnation)
         if should_pause:
             pause = PauseRecord(age_s=job.age_s(now)) if table.pause is UNSET else table.pause
             _pause(now, job, pause, fleet_state)
         entry.invalidate_index()
-        for other in fleet_state.node_table:
+        for other in self._node_table:
             if other.online and name in other.workers:
                 record_checkpoints(entry, other.node, None, other.workers[name])
         # Restore what the workers must agree on, such as the classes and the shapes of the model's arrays.
-        fix_shared_facts(job, fleet_state.node_table)
+        fix_shared_facts(job, self._node_table)
         recompute_layout(entry)
-        fleet_state.desired_state.forget_tables(job)
+        self._desired_state.forget_tables(job)
         fleet_state.reindex_job(now, job)
         fleet_state.write_job(job)
         fleet_state.schedule_reconcile(now, job)
@@ -487,11 +473,7 @@ class Adoption:
 
         A model has one serving job at a time, so the others had ended when the newest was submitted.
         """
-        jobs = [
-            entry.job
-            for entry in self._fleet_state.job_table.live
-            if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model
-        ]
+        jobs = [entry.job for entry in self._job_table.serving_entries(model)]
         jobs.sort(key=lambda job: job.submitted_at)
         for job in jobs[:-1]:
             self._fleet_state.stop_job(now, job, f"the later job {jobs[-1].id} serves {model}")
@@ -513,10 +495,8 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
     if job.is_in_progress:
         job.started_at = now - pause.age_s
         job.paused_s = 0.0
-    job.max_incarnations |= {
-        node: max(incarnation, job.max_incarnations.get(node, 0))
-        for node, incarnation in pause.stale_incarnations.items()
-    }
+    for node, incarnation in pause.stale_incarnations.items():
+        job.record_incarnation(node, incarnation)
     for task, labels_by_node in pause.checkpoints.items():
         job.checkpoints[task] = {
             node: labels for node, labels in labels_by_node.items() if node not in fleet_state.revocations
@@ -564,10 +544,7 @@ def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method
         file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now
     )
     job.replanned = True  # so that no new plan is made from the workers' measurements
-    if table.pause is UNSET:
-        job.sealed = table.grant is not None  # the grant carries the job's key
-    else:
-        job.sealed = table.pause.sealed
+    job.sealed = table.grant is not None if table.pause is UNSET else table.pause.sealed  # a grant carries the key
     return job
 
 
@@ -577,9 +554,7 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     is_live = method.serves or any(peer.live for peer in placement.tasks)
     if job.state != RUNNING:
         has_begun = is_live or table.pause is not UNSET or any(peer.since for peer in placement.tasks)
-        job.state = RUNNING if is_live else PREPARING
-        job.since = now
-        job.reason = ""
+        job.enter(now, RUNNING if is_live else PREPARING)
         job.started_at = now - table.age_s if has_begun else None
         job.paused_at = now if has_begun and not is_live else None
         job.paused_s = 0.0
@@ -632,7 +607,7 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     assert table.deployment is not None
     (peer,) = _receiver_rows(table)
     deployment = table.deployment
-    split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
+    split_state = job.split_state or new_split_state(file)
     job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
     job.serving.split_state = split_state
     if table.shared_memory:
@@ -648,7 +623,7 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
         existing.last_instance = assignment.last_instance
     job.adopted = True
     job.view = max(job.view, table.placement.view)
-    job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
+    job.record_incarnation(peer.node, peer.incarnation)
     if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:
         for helper in table.placement.tasks:
             # `links` lists the helpers to which this entry node may send.
@@ -667,11 +642,7 @@ def _assignment_from_peer(
     the (node, incarnation) of the worker that last ran the task, and ("", 1) stands for an unknown one.
     """
     role = method.role(peer.role)
-    if peer.live:
-        last_instance = (peer.node, peer.incarnation)
-    else:
-        has_run = peer.since > 0  # `since` is the view in which the task last went live
-        last_instance = ("", 1 if has_run else 0)
+    has_run = peer.since > 0  # `since` is the view in which the task last went live
     return Assignment(
         task=peer.task,
         role=peer.role,
@@ -686,7 +657,7 @@ def _assignment_from_peer(
         index=task_indices.get(peer.task, 0),
         incarnation=peer.incarnation,
         live_since_view=peer.since,
-        last_instance=last_instance,
+        last_instance=(peer.node, peer.incarnation) if peer.live else ("", int(has_run)),
         checkpoint_source=checkpoint_sources.get(peer.task, ""),
         live_link=peer.link,  # the quality of the node's network link when the task went live
         examples=peer.examples,

@@ -95,7 +95,7 @@ def _require_loop(core: Core, model: str) -> Loop:
 
 def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
     model = loop.file.model
-    serving_job = serving_job_of(core, loop.file.model)
+    serving_job = serving_job_of(core, model)
     node_label_reports = FleetLabels.from_reports(serving_job, core.node_table) if serving_job else FleetLabels()
     state: Any
     if loop.stopped:

@@ -43,11 +43,8 @@ class FleetLabels(Struct, frozen=True):
 
     @classmethod
     def from_reports(cls, job: Job, node_table: NodeTable) -> FleetLabels:
-        states = (
-            (name, serving_state(job, node_table.get(name)))
-            for name in sorted(job.roster)
-            if is_available(node_table.get(name))
-        )
+        nodes = filter(is_available, node_table.known(sorted(job.roster)))
+        states = ((node.node, serving_state(job, node)) for node in nodes)
         # Leave out the nodes on which no version of the model answers requests yet (`active_version` is 0).
         monitors = {
             name: state.monitor

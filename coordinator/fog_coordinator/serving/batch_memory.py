@@ -5,7 +5,7 @@ A node that is short of memory first gives up the room for a second version, and
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ def fit_to_node(
 
     `candidate` is a version that is about to be rolled out.
     """
-    if job.serving is None or job.serving.split_state is not None:
+    if job.serving is None or job.split_state is not None:
         return memory
 
     def missing_bytes(memory: NodeMemory) -> int:
@@ -71,18 +71,18 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
+    if measured.peak_bytes > (node.profile.memory_bytes or inf):
+        return None
     current = job.node_memory(node.node)
     if serving.is_cut:  # only an excess counts, because the node may get other blocks
         excess_bytes = measured.peak_bytes - job.serving_bytes(node.node)
-        is_plausible = measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes)
-        if excess_bytes < MIN_CHANGE_BYTES / 3 or not is_plausible or (serving.rollout and not serving.rollout.settled):
+        if excess_bytes < MIN_CHANGE_BYTES / 3 or (serving.rollout and not serving.rollout.settled):
             return None
         return replace(current, version=measured.version, extra_bytes=current.extra_bytes + excess_bytes)
     if job.can_swap() and len(serving.held_versions(node.node)) > 1:
         return None  # the node's part in the rollout was decided with the earlier figure
     export = serving.active.export
-    model_file_bytes = export.whole.size_bytes  # the file of the unsplit model
-    if not model_file_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
+    if measured.peak_bytes <= export.whole.size_bytes:  # the file of the unsplit model
         return None
     # A model that cannot batch requests counts as running one row at a time.
     full_batch_rows = current.batch(job.max_batch) if export.signature.batches else 1

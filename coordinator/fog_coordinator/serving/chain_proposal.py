@@ -36,7 +36,7 @@ MAX_DRY_RUN_ENTRIES: Final = 100
 def choose_chains(now: float, job: Job, file: JobFile, method: Method, table: NodeTable) -> dict[str, tuple[str, str]]:
     """Give a trial job its helpers, and return each entry's chain and why it has none. A fallback gives it both."""
     outcomes: dict[str, tuple[str, str]] = {}
-    if job.serving is None or (state := job.serving.split_state) is None or not state.plan.is_cut:
+    if job.serving is None or (state := job.split_state) is None or not state.plan.is_cut:
         return outcomes
     version, export = job.serving.active.version, job.serving.active.export
     pool, placement = HelperPool(job, file, method, table), file.placement or PlacementSection()
@@ -78,7 +78,7 @@ def misfit_reason(
         problems.append((node.node, f"{need.alone_bytes / 1e6:.0f} MB needed, {room / 1e6:.0f} MB there"))
     problem, failure = f"the model fits none of its nodes. {merge_problems(problems)[0]}", ""
     names = tuple(node.node for node in nodes if is_available(node))[:MAX_TRIED_ENTRIES]
-    own_cut = ",".join(job.serving.split_state.plan.cuts) if job.serving.split_state else ""
+    own_cut = ",".join(job.split_state.plan.cuts) if job.split_state else ""
     # All chosen nodes stay entries if they can, since each may have a camera.
     selections = dict.fromkeys([*[names] * (len(names) == len(nodes)), *zip(names)])
     for cut, entries in product(dict.fromkeys([own_cut or AUTO, AUTO]), selections):

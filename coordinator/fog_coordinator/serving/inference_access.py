@@ -116,8 +116,8 @@ class InferenceAccess:
         online, offline = set(), set()
         for job in (entry.job for entry in self._fleet_state.job_table.placed if entry.job.serves):
             # A node that is away may have left the job's table, and still serves what it has stored.
-            for node in map(self._fleet_state.node_table.get, {*job.roster, *job.participants()}):
-                if node is None or node.revoked:
+            for node in self._fleet_state.node_table.known({*job.roster, *job.participants()}):
+                if node.revoked:
                     continue
                 if not node.online:
                     offline.add(node.node)
@@ -164,7 +164,7 @@ class InferenceAccess:
         }
 
     def _admit_user(self, now: float, job: Job, user: str) -> None:
-        roles = tuple(role.name for role in self._fleet_state.job_table[job.id].method.roles if role.bound == "slot")
+        roles = tuple(self._fleet_state.job_table[job.id].method.role_names("slot"))
         job.ingress = dict([*self._allowed_users(job).items(), (user, roles)][-MAX_USERS:])
         self._publish_ingress(now, job, f"operator {printable(user)} may send requests")
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 from fog_common.errors import FogError, Refused
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.states import FAILED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
+from fog_common.wire.api.states import FAILED, PAUSED, PREPARING, QUEUED, WAITING
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import node_selection
@@ -107,10 +107,7 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
             reason = truncate_text(refusal or "")
             state = WAITING if reason else PREPARING
         if (state, reason) != (job.state, job.reason):
-            if state != job.state:
-                job.since = now
-            job.state = state
-            job.reason = reason
+            job.enter(job.since if state == job.state else now, state, reason)
             if job.assignments:
                 job.view += 1  # publishes a new revision of the job's placement
                 fleet_state.reindex_job(now, job)
@@ -119,17 +116,11 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
 
 def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     """Move a preparing job to running as soon as one of its workers is ready."""
-    if not any(
-        node is not None and is_available(node) and wait_reason_of(job, node) is None
-        for node in map(fleet_state.node_table.get, job.roster)
-    ):
+    nodes = fleet_state.node_table.known(job.roster)
+    if not any(is_available(node) and wait_reason_of(job, node) is None for node in nodes):
         return
     fleet_state.log(now, job, "serving resumes" if job.is_in_progress else "serving begins")
-    job.paused_s = job.total_paused_s(now)
-    job.paused_at = None
-    job.state = RUNNING
-    job.since = now
-    job.reason = ""
+    job.run_on(now)
     if job.started_at is None:
         job.started_at = now
     fleet_state.write_job(job)

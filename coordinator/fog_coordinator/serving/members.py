@@ -78,7 +78,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
     job, file, node_table = entry.job, entry.file, fleet_state.node_table
     members = [
         node
-        for node in node_selection.matching_nodes(file.nodes, filter(None, map(node_table.get, job.roster)))
+        for node in node_selection.matching_nodes(file.nodes, node_table.known(job.roster))
         if not node.exclusion_reason and not (node.online and source_refusals(job, node))
     ]
     leaving = set(job.roster) - {node.node for node in members}
@@ -167,8 +167,8 @@ def drop_assignments(job: Job, nodes: Collection[str]) -> None:
     nodes = set(nodes)
     if job.serving is not None:
         job.serving.memory = {node: memory for node, memory in job.serving.memory.items() if node not in nodes}
-    if job.serving is not None and job.serving.split_state is not None:
-        job.serving.split_state.forget({assignment.task for assignment in job.assignments if assignment.node in nodes})
+    if job.split_state is not None:
+        job.split_state.forget({assignment.task for assignment in job.assignments if assignment.node in nodes})
     assignments = sorted(
         (assignment for assignment in job.assignments if assignment.slot >= 0), key=lambda assignment: assignment.slot
     )

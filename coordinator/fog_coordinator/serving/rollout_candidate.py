@@ -51,7 +51,7 @@ def validate_candidate(
     if policy.labels:
         check_label_gate(job.serving)
     served = served_version(
-        models, version, active.export.precision, job.serving.split_state, has_sources=bool(job.source_names)
+        models, version, active.export.precision, job.split_state, has_sources=bool(job.source_names)
     )
     if served is None:
         return None
@@ -62,7 +62,7 @@ def validate_candidate(
             f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; "
             "if they are ready for that, pass --breaking"
         )
-    if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
+    if policy.canary and (split_state := job.split_state) is not None and split_state.plan.is_cut:
         too_small = [
             assignment.node
             for assignment in job.assignments
@@ -77,10 +77,10 @@ def validate_candidate(
             raise Refused(
                 f"{_NO_ROOM_TO_COMPARE}, and {format_list(too_small)} would lack the memory; pass --canary 0%"
             )
-    nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
-    problems = [(node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))]
-    refusal_lines = merge_problems(problems)
-    if refusal_lines:
+    nodes = filter(is_available, node_table.known(job.roster))
+    if refusal_lines := merge_problems(
+        (node.node, text) for node in nodes if (text := _node_refusal(job, node, served))
+    ):
         raise Refused(
             f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out"
         )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import starmap
 from typing import Final
 
@@ -107,7 +108,7 @@ class RolloutController:
         changed = []
         if job.serving is None or job.state != RUNNING or fleet_state.desired_state.may_have_newer_table(job):
             return
-        for node in filter(None, (fleet_state.node_table.get(each.node) for each in job.assignments)):
+        for node in fleet_state.node_table.known(each.node for each in job.assignments):
             state = serving_state(job, node)
             memory = with_more_machines(job, node)
             if memory is None and state and state.memory:
@@ -139,9 +140,7 @@ class RolloutController:
         """
         serving, rollout = _serving_and_rollout(job)
         fleet_state = self._fleet_state
-        old_phase, old_attempt = rollout.phase, rollout.attempt
-        # The label gate compares the two versions on labelled examples.
-        old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
+        old_phase, old_attempt, had_passed = rollout.phase, rollout.attempt, rollout.label_gate_passed
         old_tests = rollout.label_tests
         awaited_decision = rollout.awaits_fault_decision or rollout.awaits_room
         old_stable_version = rollout.stable_version
@@ -155,14 +154,10 @@ class RolloutController:
             if node not in rollout.lagging or rollout.lagging[node].reason != reason
         ]
         changed_nodes = [*old_transitions.symmetric_difference(rollout.transitions), *lagging_changes]
-        stuck = [
-            (node, transition)
-            for node in lagging_changes
-            if (transition := rollout.lagging.get(node)) is not None and transition.reason
-        ]
         lines += merge_problems(
             (node, f"stays with {serving.model}:{transition.fallback}: {transition.reason}")
-            for node, transition in stuck
+            for node in lagging_changes
+            if (transition := rollout.lagging.get(node)) is not None and transition.reason
         )[:3]
         if old_phase == "canary" and rollout.phase == "canary" and old_transitions != rollout.transitions.keys():
             lines.append(
@@ -188,7 +183,7 @@ class RolloutController:
         goes_back = rollout.phase in ("rolling_back", "rolled_back") and old_phase in (*FORWARD_PHASES, "done")
         if goes_back and fleet_state.may_mark_versions(job):
             mark_rollback(fleet_state.models, serving.model, rollout)
-        if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
+        if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != (old_phase, old_attempt, had_passed):
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
         elif lines or changed_nodes:
             fleet_state.write_job(job)
@@ -248,7 +243,7 @@ class RolloutController:
         fleet_state = self._fleet_state
         training_jobs = [entry.job for entry in fleet_state.job_table.placed if not entry.job.serves]
         changed = []
-        for node in filter(None, map(fleet_state.node_table.get, filter(job.assignment_index.on_node, names))):
+        for node in fleet_state.node_table.known(filter(job.assignment_index.on_node, names)):
             recorded = job.node_memory(node.node)
             if job.can_swap() and len(serving.held_versions(node.node)) > 1:
                 memory = fit_to_node(job, node, recorded, _spare_bytes(node, training_jobs))
@@ -280,41 +275,26 @@ def node_report(
     """
     if node is None:
         return NodeReport(available=False)
-    memory = job.node_memory(node.node)
-    swaps = memory.swaps_in_place and job.can_swap()
     worker = worker_of(job, node)
     state = serving_state(job, node)
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES
     # The absence refusal says why a node can take no work: it is offline, is draining, or has not been seen yet.
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
     available &= not node.profile.has_read_only_disk  # it can fetch no version, and must not hold the others up
+    swaps = job.node_memory(node.node).swaps_in_place and job.can_swap()
+    report = partial(NodeReport, available, reports_alarms=node.profile.reports_alarms, swaps_in_place=swaps)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
         # Lost means that the node fell silent without shutting down properly, while the coordinator was listening.
         lost = node.state == OFFLINE and not node.stopped and node.silent_since > listening_since
-        return NodeReport(
-            available,
-            crashing=crashing,
-            lost_at=node.silent_since if lost else None,
-            site=node.profile.site,
-            reports_alarms=node.profile.reports_alarms,
-            swaps_in_place=swaps,
-        )
+        return report(crashing=crashing, lost_at=node.silent_since if lost else None, site=node.profile.site)
     if worker.age_s >= STALE_REPORT_S:
-        return NodeReport(available, silent=True, reports_alarms=node.profile.reports_alarms, swaps_in_place=swaps)
+        return report(silent=True)
     # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     state = replace(state, stored_standby=fetched_on_chain(job, node) or state.stored_standby)
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
-    return NodeReport(
-        available,
-        state,
-        recent_requests,
-        requests,
-        crashing=crashing,
-        reports_alarms=node.profile.reports_alarms,
-        swaps_in_place=swaps,
-    )
+    return report(state, recent_requests, requests, crashing=crashing)
 
 
 def _serving_and_rollout(job: Job) -> tuple[ServingJobState, Rollout]:

@@ -66,7 +66,7 @@ def restore_capacities(job: Job, node_table: NodeTable) -> None:
 
     Without a capacity, an entry would be told to drop the blocks that it keeps for when its helpers fail.
     """
-    if job.serving is not None and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
+    if (split_state := job.split_state) is not None and split_state.plan.is_cut:
         for assignment in job.assignments:
             if assignment.task not in split_state.capacities and (node := node_table.get(assignment.node)) is not None:
                 split_state.capacities[assignment.task] = block_capacity_bytes(job, node)
@@ -82,12 +82,12 @@ class HelperPool:
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
         self._job = job
         self._node_table = node_table
-        self._role = next(role.name for role in method.roles if role.bound == "free")
+        self._role = method.role_names("free")[0]
         self._constraints = constraints = constraints_of(file, self._role) or NodeConstraints()
         self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
         self.entries = {node.node for node in selected_nodes(job, file, node_table)}.union(job.roster)
         """The nodes that the job selects as entries."""
-        self.entry_capacities = {block_capacity_bytes(job, node) for node in map(node_table.get, job.roster) if node}
+        self.entry_capacities = {block_capacity_bytes(job, node) for node in node_table.known(job.roster)}
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The possible helpers by (tier, site). The site is empty for nodes that may help entries of any site."""
         for node in node_table:
@@ -97,12 +97,8 @@ class HelperPool:
                 self._nodes.setdefault((tier, site), []).append(node)
         export = job.serving.active.export if job.serving is not None else None
         self._model_bytes = blocks_memory_bytes(export, range(export.block_count)) if export else 0
-        split_state = job.serving.split_state if job.serving is not None else None
-        self.entry_counts = Counter(
-            helper
-            for entry_state in (split_state.entries.values() if split_state is not None else ())
-            for helper in entry_state.helpers
-        )
+        entries = job.split_state.entries.values() if job.split_state else ()
+        self.entry_counts = Counter(helper for cuts in entries for helper in cuts.helpers)
         """For each helper task, the number of entries that have it as a helper."""
 
     def task_id_on(self, node: Node) -> str:
@@ -179,7 +175,7 @@ class HelperPool:
 
     def serving_task(self, entry: Node, node: Node, task: str) -> ServingTask:
         """Describe the entry or a possible helper, without what it has measured."""
-        split_state = self._job.serving.split_state if self._job.serving else None
+        split_state = self._job.split_state
         capacity_bytes = split_state.capacities.get(task) if split_state else None
         return ServingTask(
             task,

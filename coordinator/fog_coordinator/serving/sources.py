@@ -70,7 +70,7 @@ def _mismatches(job: Job, node: Node, signature: Signature) -> Iterator[str]:
 def check_sources_fit(job: Job, version_ref: str, signature: Signature, node_table: NodeTable) -> None:
     """Raise Refused if a source of the job cannot feed this version. Offline nodes count, since they follow later."""
     check_counting_fits(job.spec["method"], version_ref, signature)
-    nodes = filter(None, map(node_table.get, job.roster))
+    nodes = node_table.known(job.roster)
     lines = merge_problems((node.node, text) for node in nodes for text in _mismatches(job, node, signature))
     if lines:
         raise Refused(f"{version_ref} cannot be fed on {'; '.join(lines[:3])}")
@@ -108,7 +108,7 @@ def unread_source_warnings(job: Job, node_table: NodeTable) -> tuple[str, ...]:
     """Return a warning for each source of a placed job that none of its nodes has, such as a misspelt one."""
     if not job.source_names or job.state not in PLACED_STATES:
         return ()
-    read = {name for node in filter(None, map(node_table.get, job.roster)) for name in sources_on(job, node)}
+    read = {name for node in node_table.known(job.roster) for name in sources_on(job, node)}
     return tuple(
         f"{name} is not read: {_missing_source_text(name, node_table, 'the job does not run there')}"
         for name in job.source_names

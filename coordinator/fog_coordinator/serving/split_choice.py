@@ -95,14 +95,13 @@ class CutChooser:
             pool: The nodes that could be helpers. It counts how many entries use each (`entry_counts`).
             utilisation: For each helper task, the fraction of its time that it computes for other entries.
         """
-        node = node_table.get(assignment.node)
-        assert job.serving is not None and job.serving.split_state is not None and node is not None
+        assert job.serving is not None and job.split_state is not None
         self._now = now
         self._job = job
         self._task = assignment.task
-        self._node = node
+        self._node = node_table.by_name[assignment.node]
         self._serving = job.serving
-        self._split_state = job.serving.split_state
+        self._split_state = job.split_state
         """Shared by all entries. `plan` has the job's settings for cuts, `capacities` each task's memory for blocks."""
         self._node_table = node_table
         self._pool = pool
@@ -197,7 +196,7 @@ class CutChooser:
     def _choose_chain(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
         """Keep or replace the chain of one version, by the rules in the module's docstring."""
         current = choice.chain
-        entry_only = SegmentChain(self._task, served.version)
+        runs_alone = self._split_state.fits_all_blocks(self._task, served.export)
         tasks = self._sort_by_tier({*shortlist, *(current.tasks[1:] if current is not None else ())})
         problems = {task: reason for task in tasks if (reason := self._helper_problem(task, served))}
         usable = [self._serving_task(task, served) for task in (self._task, *tasks) if task not in problems]
@@ -211,7 +210,7 @@ class CutChooser:
         if current is not None:
             broken_reason = self._policy_refusal(current) or self._first_problem(current, problems)
         awaits_helper = STARTING_REASON in problems.values()
-        if (current is None or broken_reason) and not self._split_state.fits_all_blocks(self._task, served.export):
+        if (current is None or broken_reason) and not runs_alone:
             # A worker that starts, or restarts on a node that has its blocks, is worth a short wait.
             lost = [problems[task] for task in problems if current is None or task in current.tasks]
             restarts = awaits_helper if current is None else {STARTING_REASON, ENDED_REASON}.issuperset(lost or [""])
@@ -227,12 +226,8 @@ class CutChooser:
         )
         # Without a working chain, take the best one at once. If that would be a guess, the entry runs alone if it can.
         if current is None or broken_reason:
-            if (
-                not measured
-                and self._split_state.plan.cut == AUTO
-                and self._split_state.fits_all_blocks(self._task, served.export)
-            ):
-                best = entry_only
+            if not measured and is_auto and runs_alone:
+                best = SegmentChain(self._task, served.version)
             if best is None and current is not None and self._may_recover(current, served):
                 return
             self._change_chain(choice, served, best, broken_reason)
@@ -242,7 +237,7 @@ class CutChooser:
             others_fit = not may_pass and any(each.chain for each in self._cuts.versions.values())
             failed = (
                 best is None
-                and not choice.awaits_helper
+                and not awaits_helper
                 and (others_fit or any(self._load_failure(task, served.version) for task in problems))
             )
             # `attempt` rises with each rollout of a version, and with each retry of one.
@@ -364,18 +359,15 @@ class CutChooser:
     def _helper_problem(self, task: str, served: ServedVersion) -> str | None:
         """Return why a helper cannot be used for the version now, or None if it can."""
         node = self._node_of(task)
-        assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
         silent_s = self._now - node.last_message_at  # most heartbeats of a quiet node are empty
         if silent_s > self._node_table.min_offline_after_s - SILENCE_MARGIN_S and not node.slow_heartbeats:
             return "has fallen silent"
-        if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
+        if self._assignment_of(task).incarnation:  # the incarnation is 0 unless a worker runs the task
             return None
         worker = node.workers.get(self._job.id)
-        if worker is not None and worker.phase == "exited":
-            return ENDED_REASON
-        return STARTING_REASON
+        return ENDED_REASON if worker is not None and worker.phase == "exited" else STARTING_REASON
 
     def _load_failure(self, task: str, version: int) -> str | None:
         """Return why a helper cannot fetch or load the version, or None.
@@ -384,12 +376,10 @@ class CutChooser:
         worker.
         """
         node = self._node_of(task)
-        assignment = self._job.assignment_of(task)
         failures = self._split_state.failures
         state = serving_state(self._job, node)
         attempt = self._serving.attempt
-        incarnation = 0 if assignment is None else assignment.incarnation
-        attempt_key = (attempt, incarnation)
+        attempt_key = (attempt, self._assignment_of(task).incarnation)
         if state is not None and state.attempt == attempt:
             reason = failed_versions(self._job, node).get(version)
             if reason is not None:
@@ -431,11 +421,11 @@ class CutChooser:
     def _sort_by_tier(self, tasks: set[str]) -> list[str]:
         return sorted(tasks, key=lambda task: (TIERS.index(self._node_of(task).profile.tier), task))
 
+    def _assignment_of(self, task: str) -> Assignment:
+        return self._job.assignment_index.by_task[task]
+
     def _node_of(self, task: str) -> Node:
-        assignment = self._job.assignment_of(task)
-        node = self._node_table.get(assignment.node) if assignment is not None else None
-        assert node is not None, task
-        return node
+        return self._node_table.by_name[self._assignment_of(task).node]
 
     def _report(self, task: str) -> SplitState:
         state = serving_state(self._job, self._node_of(task))

@@ -90,7 +90,7 @@ class SplitController:
         old_states, self._jobs = self._jobs, {}
         for entry in fleet_state.job_table.placed:
             job = entry.job
-            if job.serving is None or (split_state := job.serving.split_state) is None or not split_state.plan.is_cut:
+            if (split_state := job.split_state) is None or not split_state.plan.is_cut:
                 continue
             sweep_state = self._jobs[job.id] = old_states.get(job.id) or _SweepState(self._build_pool(entry), now)
             if now - sweep_state.pool_built_at >= len(fleet_state.node_table) / NODES_PER_S:
@@ -120,9 +120,9 @@ class SplitController:
             sweep_state.urgent.pop(task, None)
             sweep_state.round_robin[task] = sweep_state.round_robin.pop(task, None)  # move it to the end
             assignment = job.assignment_of(task)
-            if assignment is None or not self._has_fresh_reports(job, assignment, split_state):
-                continue
             helpers = list(split_state.entries[task].helpers) if task in split_state.entries else []
+            if assignment is None or not self._has_fresh_reports(job, assignment, helpers):
+                continue
             entry_load = sweep_state.loads.get(task, {})
             utilisation = {
                 helper: max(0.0, sweep_state.utilisation.get(helper, 0.0) - entry_load.get(helper, 0.0))
@@ -163,10 +163,9 @@ class SplitController:
             fleet_state.reindex_job(now, job)
             fleet_state.write_job(job)
 
-    def _has_fresh_reports(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
+    def _has_fresh_reports(self, job: Job, assignment: Assignment, helpers: list[str]) -> bool:
         """Whether the entry is available, and it and its helpers have reported since the coordinator started."""
-        helper_tasks = split_state.entries[assignment.task].helpers if assignment.task in split_state.entries else ()
-        assignments = (assignment, *map(job.assignment_of, helper_tasks))
+        assignments = (assignment, *map(job.assignment_of, helpers))
         nodes = [self._fleet_state.node_table.get(member.node) for member in assignments if member is not None]
         return is_available(nodes[0]) and not any(
             node is None or (node.state != OFFLINE and node.awaits_heartbeat and not node.needs_upgrade)
@@ -229,16 +228,10 @@ class SplitController:
             for task in sweep_state.loads.keys() - entries.keys():
                 sweep_state.set_load(task, {})
                 del sweep_state.loads[task], sweep_state.row_rates[task]
-            sweep_state.urgent |= {
-                task: None for task, assignment in entries.items() if self._lacks_choice(job, assignment, split_state)
-            }
-
-    def _lacks_choice(self, job: Job, assignment: Assignment, split_state: SplitState) -> bool:
-        assert job.serving is not None
-        if assignment.task not in split_state.entries:
-            return True
-        chosen_versions = split_state.entries[assignment.task].versions.keys()
-        return not chosen_versions >= set(job.serving.versions_of(assignment.node))
+            for task, assignment in entries.items():
+                cuts = split_state.entries.get(task)
+                if cuts is None or not cuts.versions.keys() >= set(job.serving.versions_of(assignment.node)):
+                    sweep_state.urgent[task] = None
 
     def _record_load(
         self, now: float, job: Job, assignment: Assignment, sweep_state: _SweepState, compute_s: dict[str, float]

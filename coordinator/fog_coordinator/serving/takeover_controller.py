@@ -82,7 +82,7 @@ class _Review:
         assert job.serving is not None
         self._now, self._job, self._jobs, self._memory, self._fleet_state = now, job, jobs, memory, fleet_state
         self._serving, self._before = job.serving, job.serving.machines
-        members = filter(None, map(fleet_state.node_table.get, job.roster))
+        members = fleet_state.node_table.known(job.roster)
         self._nodes = {node.node: node for node in members if node.profile.named_sources}
         self._loads: Counter[str] | None = None
         self._moves: dict[tuple[str, str], list[str]] = defaultdict(list)

@@ -52,8 +52,8 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
             f"history: newest {history.newest_round}, seen {history.last_reported_round}, "
             f"of rounds {sorted(history.rounds)[-3:]}"
         )
-    if job.serving is not None and job.serving.split_state is not None:
-        yield from _split_violations(job, job.serving.split_state)
+    if job.split_state is not None:
+        yield from _split_violations(job, job.split_state)
     # A task that is not settled (it is not live, is moving or has a timer) must be among those that are re-examined.
     watched = {assignment.task for assignment in entry.watched_assignments}
     for assignment in job.assignments:

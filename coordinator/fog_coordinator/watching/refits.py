@@ -167,7 +167,7 @@ class Refits:
                 self._table.save(period)
         last = self._serving.rollout
         needs_it = {*job.roster, *(last.lagging.keys() - last.spared if last else ())}
-        others = filter(None, map(core.node_table.get, sorted({*self._job.roster} - needs_it)))
+        others = core.node_table.known(sorted({*self._job.roster} - needs_it))
         rollout = Rollout(self._serving.active.version, version.number, policy, self._now, request_id=job.token)
         rollout.spared = tuple(node.node for node in others if node.has_metered_link)
         core.rollout_controller.start(self._now, self._job, rollout, job.user)

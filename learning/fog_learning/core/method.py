@@ -435,7 +435,7 @@ class Method(Struct, frozen=True):
         if job.learner is not UNSET or job.trains_with_numpy:
             return [role.name for role in self.roles]
         if front_of(job.model) is not None:
-            return [role.name for role in self.roles if role.bound == "slot"]
+            return self.role_names("slot")
         if is_custom_model(job.model) and not job.model.get("weights"):
             return []
         model_card = job.model.get("card") or {}
@@ -471,6 +471,9 @@ class Method(Struct, frozen=True):
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)
+
+    def role_names(self, bound: Literal["slot", "free", "tree"]) -> list[str]:
+        return [role.name for role in self.roles if role.bound == bound]
 
     def with_inferred_support(self) -> Method:
         """Return the descriptor whose `learners`, `strategies`, `side_heads`, `autoencoders` and `contacts` follow from

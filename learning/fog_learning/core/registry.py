@@ -153,7 +153,7 @@ def personalised_model_policy(job: JobFile) -> CollectionPolicy | None:
     if kind == "none" or destination == "nowhere":
         return None
     # The models are with the role (such as "trainer") that runs once for each slot, a node's part of the data.
-    role = next(role.name for role in method.roles if role.bound == "slot")
+    role = method.role_names("slot")[0]
     return CollectionPolicy(
         role=role,
         derived_from_shared=kind == "derived",  # a node computes its model from the job's result

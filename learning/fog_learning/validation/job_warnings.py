@@ -44,7 +44,7 @@ def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
     `roles` are the roles of the tasks that were placed.
     """
     # The roles that are bound to the inner nodes of the aggregation tree are those of the cluster heads.
-    tree_roles = {role.name for role in method_of(job).roles if role.bound == "tree"}
+    tree_roles = set(method_of(job).role_names("tree"))
     has_cluster_heads = bool(tree_roles & set(roles))
     if not tree_roles or not roles or has_cluster_heads:
         return []

@@ -16,6 +16,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire.data.inputs import ClassCounts
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.types import Finite, IdOrNone, NonNegativeInt, OptionalSlot, ShortStr, Task, TaskOrNone, Text
+from fog_coordinator.state.nodes.node import Node
 
 
 class AssignmentIndex:
@@ -178,6 +179,11 @@ class Assignment(Struct):
         return [node for node in (self.node, self.successor, self.checkpoint_source, self.last_instance[0]) if node]
 
     @property
+    def is_moving(self) -> bool:
+        """Whether the task is not live, or is being handed over to another node."""
+        return bool(not self.incarnation or self.successor or self.preferred_node)
+
+    @property
     def is_settled(self) -> bool:
         """Whether this is a live task with a slot and no timer or move, which only news of its node can change."""
         has_timer = self.away_since is not None or self.gone_since is not None or self.drain_round is not None
@@ -188,6 +194,20 @@ class Assignment(Struct):
             and not self.checkpoint_source
             and not self.successor
         )
+
+    def place_on(self, node: Node) -> None:
+        self.node, self.site, self.tier = node.node, node.profile.site, node.profile.tier
+
+    def stop(self) -> None:
+        """Record that no worker runs the task, and drop any planned move and the timers of an absent node."""
+        self.incarnation = 0
+        self.successor = self.preferred_node = ""
+        self.away_since = self.gone_since = None
+
+    def fetch_anew(self, source: str) -> None:
+        """Have the task restart, by forgetting the node on which it last ran, and ask `source` for its checkpoint."""
+        self.checkpoint_source = source if source != self.node else ""
+        self.last_instance = ("", self.last_instance[1])
 
     def peer(self) -> Peer:
         """Return the row of the table that nodes receive for this task."""

@@ -21,7 +21,7 @@ from fog_common.runtime.machine import Blob
 from fog_common.telemetry.metrics import ENERGY_SOURCES, PREPARE_USE, TRAINING_USES
 from fog_common.wire.api.jobs import Energy
 from fog_common.wire.api.reports import ModelReport
-from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PLACED_STATES, WAITING
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PLACED_STATES, RUNNING, WAITING
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Placement
 from fog_common.wire.control.op_failures import OpFailure
@@ -66,6 +66,7 @@ from fog_coordinator.state.jobs.assignments import Assignment, AssignmentIndex
 from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, TrafficMeters
 from fog_coordinator.state.serving.memory import INTERPRETER, NodeMemory, process_need
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
+from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS
@@ -319,6 +320,14 @@ class Job(Struct, dict=True):
         model = registered_model(file)
         self.pinned_model = (model.name, model.version) if model is not None else None
 
+    def enter(self, now: float, state: str, reason: str = "") -> None:
+        self.state, self.since, self.reason = state, now, reason
+
+    def run_on(self, now: float) -> None:
+        """Enter the state `running`, in which the job's clock goes on."""
+        self.paused_s, self.paused_at = self.total_paused_s(now), None
+        self.enter(now, RUNNING)
+
     def serving_need(
         self, node: str = "", memory: NodeMemory | None = None, candidate: ServedVersion | None = None
     ) -> MemoryNeed:
@@ -372,6 +381,14 @@ class Job(Struct, dict=True):
         return msgspec.json.decode(self.report_json, type=ModelReport) if self.report_json else None
 
     @property
+    def split_state(self) -> SplitState | None:
+        return self.serving.split_state if self.serving else None
+
+    @property
+    def model_section(self) -> dict[str, Any]:
+        return self.spec.get("model") or {}
+
+    @property
     def is_compressed(self) -> bool:
         return isinstance(self.spec.get("compression"), dict)
 
@@ -406,7 +423,7 @@ class Job(Struct, dict=True):
     @property
     def module(self) -> ShippedModule | None:
         """The custom module that the coordinator ships to the job's nodes, if any."""
-        return pinned_module(self.spec.get("model", {}))
+        return pinned_module(self.model_section)
 
     def model_versions(self) -> set[tuple[str, int]]:
         """Return the (name, version) of each model in the registry that the job needs until it ends."""
@@ -483,6 +500,19 @@ class Job(Struct, dict=True):
         return self.assignment_index.root
 
     @property
+    def root_assignment(self) -> Assignment | None:
+        return self.assignment_of(self.root)
+
+    @property
+    def root_node(self) -> str:
+        """The node of the root task, or '' if that has none."""
+        return root.node if (root := self.root_assignment) else ""
+
+    @property
+    def free_assignments(self) -> list[Assignment]:
+        return [assignment for assignment in self.assignments if assignment.binding == "free"]
+
+    @property
     def owners(self) -> dict[str, str]:
         """The node of each task with a slot, both by the task's name and by a name such as 'slot 3'."""
         return self.assignment_index.owners
@@ -504,7 +534,10 @@ class Job(Struct, dict=True):
         for assignment in self.assignments:
             for node, incarnation in ((assignment.node, assignment.incarnation), assignment.last_instance):
                 if node and incarnation:
-                    self.max_incarnations[node] = max(self.max_incarnations.get(node, 0), incarnation)
+                    self.record_incarnation(node, incarnation)
+
+    def record_incarnation(self, node: str, incarnation: int) -> None:
+        self.max_incarnations[node] = max(self.max_incarnations.get(node, 0), incarnation)
 
     def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
         """Return the current table, as nodes receive it.

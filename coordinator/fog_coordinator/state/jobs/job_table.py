@@ -300,16 +300,14 @@ class JobTable:
         """The entries whose job currently occupies nodes."""
         return [entry for entry in self._entries.values() if entry.job.state in PLACED_STATES]
 
+    def serving_entries(self, model: str) -> Iterator[JobEntry]:
+        """Yield the jobs that serve, or are about to serve, the model of this name. Only adoption can find several."""
+        for entry in self.live:
+            if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model:  # (name, version)
+                yield entry
+
     def serving_entry(self, model: str) -> JobEntry | None:
-        """Return the one job that serves, or is about to serve, the model of this name."""
-        return next(
-            (
-                entry
-                for entry in self.live
-                if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model  # (name, version)
-            ),
-            None,
-        )
+        return next(self.serving_entries(model), None)
 
     def add(self, job: Job) -> JobEntry:
         """Add a new job, last in the order of submission."""

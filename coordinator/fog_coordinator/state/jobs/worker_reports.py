@@ -48,6 +48,11 @@ def workers_of(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = No
     return {name: worker for name in names if (worker := worker_of(job, node_table.get(name))) is not None}
 
 
+def replace_workers(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None) -> None:
+    """Mark the present workers as stale, so that their nodes start new ones. `nodes` is as for `workers_of`."""
+    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table, nodes).items()}
+
+
 def task_state(job: Job, assignment: Assignment, node: Node) -> TaskState | None:
     """Return the last reported state of a task's live instance, if there is one."""
     worker = worker_of(job, node)

@@ -72,7 +72,7 @@ class NodeTable:
         """The public key that was enrolled last for each node. It outlives the node, so that older keys never count
         again.
         """
-        self._nodes: dict[str, Node] = {}
+        self.by_name: dict[str, Node] = {}
         for body in rows or []:
             row = decode_node(body)
             node = Node(
@@ -86,39 +86,43 @@ class NodeTable:
                 removed_jobs=row.removed_jobs,
                 max_silence_s=offline_after_s,
             )
-            self._nodes[row.node] = node
+            self.by_name[row.node] = node
             node.persisted_totals = dict(row.totals.sums())
             node.metered = row.metered
             self._apply_profile(node, row.profile)
-        self._by_last_seen = defaultdict(OrderedDict, {offline_after_s: OrderedDict(self._nodes)})
+        self._by_last_seen = defaultdict(OrderedDict, {offline_after_s: OrderedDict(self.by_name)})
         """The nodes that are not offline, in one queue per value of `max_silence_s`, the longest silent first."""
-        self._by_name: list[Node] | None = None
+        self._in_order: list[Node] | None = None
         self._outdated: set[str] = set()
         self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
-        for node in self._nodes.values():
+        for node in self.by_name.values():
             if node.node in self.records.revoked:
                 self.mark_revoked(node.last_message_at, node)
 
     def __iter__(self) -> Iterator[Node]:
         """Iterate over the nodes in order of name."""
-        if self._by_name is None:
-            self._by_name = self.all_except(())
-        return iter(self._by_name)
+        if self._in_order is None:
+            self._in_order = self.all_except(())
+        return iter(self._in_order)
 
     def all_except(self, names: Iterable[str]) -> list[Node]:
         """Return all other nodes, in order of name."""
-        return [self._nodes[name] for name in sorted(self._nodes.keys() - names)]
+        return [self.by_name[name] for name in sorted(self.by_name.keys() - names)]
 
     def __len__(self) -> int:
-        return len(self._nodes)
+        return len(self.by_name)
 
     def get(self, name: str) -> Node | None:
-        return self._nodes.get(name)
+        return self.by_name.get(name)
+
+    def known(self, names: Iterable[str]) -> list[Node]:
+        """Return the nodes of those names that the table has, in the order given."""
+        return [self.by_name[name] for name in names if name in self.by_name]
 
     @property
     def needing_upgrade(self) -> list[str]:
         """The names of the connected nodes with another protocol, in order."""
-        return sorted(name for name in self._outdated if (node := self._nodes.get(name)) and node.needs_upgrade)
+        return sorted(node.node for node in self.known(self._outdated) if node.needs_upgrade)
 
     @property
     def changed_count(self) -> int:
@@ -132,7 +136,7 @@ class NodeTable:
     def start_listening(self, now: float) -> None:
         """Count every node's silence from now on, because the coordinator could not receive messages before."""
         self.listening_since = now
-        for node in self._nodes.values():
+        for node in self.by_name.values():
             if node.state != OFFLINE:  # it may have to reconnect too, so it does not count as steady
                 self._restart_timeout(max(node.silent_since, now), node)
             if node.state == UNKNOWN and not node.since:
@@ -140,7 +144,7 @@ class NodeTable:
 
     def on_presence(self, now: float, presence: Presence) -> Node | None:
         """Return the node if the message changes its state. An MQTT last will of another connection is ignored."""
-        node = self._nodes.get(presence.node)
+        node = self.by_name.get(presence.node)
         if node is None:
             return None
         if presence.online:
@@ -158,11 +162,11 @@ class NodeTable:
 
     def on_announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
         """Apply an announcement, and return the node and whether its profile has changed."""
-        node = self._nodes.get(announce.node)
+        node = self.by_name.get(announce.node)
         old_profile = None
         if node is None:
-            node = self._nodes[announce.node] = Node(announce.node, announce.profile)
-            self._by_name = None
+            node = self.by_name[announce.node] = Node(announce.node, announce.profile)
+            self._in_order = None
         else:
             old_profile = node.profile
         if node.nonce != announce.nonce:
@@ -181,14 +185,14 @@ class NodeTable:
     def set_record(self, name: str, record: NodeRecord) -> JournalRow:
         """Set an operator's record of a node, which need not have been seen yet, and return the journal row."""
         row = self.records.put(name, record)
-        if (node := self._nodes.get(name)) is not None:
+        if (node := self.by_name.get(name)) is not None:
             self._apply_profile(node, node.profile)
         return row
 
     def enrol(self, name: str, public_key: bytes) -> JournalRow:
         """Accept only certificates for this key from the node from now on, and return the journal row."""
         self.public_keys[name] = public_key
-        if (node := self._nodes.get(name)) is not None:
+        if (node := self.by_name.get(name)) is not None:
             node.certificate_holder = None
             self._apply_profile(node, node.profile)
         return JournalRow("keys", (name,), public_key)
@@ -203,10 +207,10 @@ class NodeTable:
 
     def remove(self, name: str) -> list[JournalRow]:
         """Forget a node and its record, and return the rows that remove them from the journal."""
-        if (node := self._nodes.pop(name, None)) is not None:
+        if (node := self.by_name.pop(name, None)) is not None:
             self._by_last_seen[node.max_silence_s].pop(name, None)
         self._dirty_nodes.pop(name, None)
-        self._by_name = None
+        self._in_order = None
         return [JournalRow("nodes", (name,), None), *self.records.remove(name)]
 
     def _apply_profile(self, node: Node, profile: Profile) -> None:
@@ -226,10 +230,8 @@ class NodeTable:
         if node.certificate_holder is None or profile.certificate != node.profile.certificate:
             certificate_holder = self._credentials.verify_certificate(profile.certificate, node.node, "node")
             enrolled_key = self.public_keys.get(node.node)
-            if certificate_holder is not None and enrolled_key in (None, certificate_holder.public_key):
-                node.certificate_holder = certificate_holder
-            else:
-                node.certificate_holder = None
+            is_enrolled = certificate_holder is not None and enrolled_key in (None, certificate_holder.public_key)
+            node.certificate_holder = certificate_holder if is_enrolled else None
         node.profile = clamp_to_plausible(profile)
 
     def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
@@ -239,7 +241,7 @@ class NodeTable:
         """
         if not self.is_current_connection(heartbeat):
             return None
-        node = self._nodes[heartbeat.node]
+        node = self.by_name[heartbeat.node]
         if heartbeat.uptime_s < node.uptime_s and not node.awaits_heartbeat:
             return None
         silence_s = now - max(node.last_message_at, self.listening_since)
@@ -269,7 +271,7 @@ class NodeTable:
 
         Return False if the node's state is unknown, so that it must announce itself.
         """
-        node = self._nodes.get(name)
+        node = self.by_name.get(name)
         if node is None or node.awaits_heartbeat:
             return False
         self._set_online(now, node)
@@ -283,13 +285,13 @@ class NodeTable:
 
     def postpone_expiry(self, now: float, name: str) -> None:
         """Count a node's silence from now on, because it has sent a message and only waits to be asked for more."""
-        node = self._nodes.get(name)
+        node = self.by_name.get(name)
         if node is not None and node.state != OFFLINE:
             self._restart_timeout(now, node)
 
     def is_current_connection(self, heartbeat: Heartbeat) -> bool:
         """Whether the heartbeat comes from the connection that announced itself last."""
-        node = self._nodes.get(heartbeat.node)
+        node = self.by_name.get(heartbeat.node)
         return node is not None and bool(node.nonce) and node.nonce == heartbeat.nonce
 
     def offline_deadline(self, node: Node) -> float:

@@ -287,11 +287,8 @@ class Rollout(Struct):
 
     def running_versions(self) -> set[int]:
         """Return the versions that some node may be running."""
-        versions = {self.stable_version}
-        if not self.settled:
-            versions.add(self.new_version)
-        versions.update(transition.fallback for transition in self.lagging.values())
-        return versions
+        fallbacks = (transition.fallback for transition in self.lagging.values())
+        return {self.stable_version, *(() if self.settled else [self.new_version]), *fallbacks}
 
     def needed_versions(self) -> set[int]:
         """Return the versions that some node may be running, and the one that a rollback would need."""
@@ -405,10 +402,8 @@ class Rollout(Struct):
         }
         if self.phase != "exporting" and not self.settled:
             self.swapping_nodes = tuple(sorted(node for node, report in reports.items() if report.swaps_in_place))
-        hung = []
-        for node, transition in (*self.transitions.items(), *self.lagging.items()):
-            if self._check_node(node, transition, reports[node], elapsed_s):
-                hung.append(node)
+        checked = (*self.transitions.items(), *self.lagging.items())
+        hung = [node for node, transition in checked if self._check_node(node, transition, reports[node], elapsed_s)]
         is_progressing = self.awaited_nodes(reports) or any(
             self._is_shadowing(reports[node]) for node in self.transitions
         )
@@ -420,22 +415,8 @@ class Rollout(Struct):
             self._try_to_finish_rollback(reports)
         elif failed := next((node for node, transition in self.transitions.items() if transition.reason), None):
             self.roll_back(f"{failed}: {self.transitions[failed].reason}")
-        elif self.phase == "canary" and (lost_replacement := self._find_lost_replacement(reports)):
-            self.roll_back(
-                f"the canary {self.transitions[lost_replacement].replaces} went offline, and so did the next one, "
-                f"{lost_replacement}; it may take its nodes down"
-            )
-        elif self.phase == "canary" and reports and all(map(self._is_stuck_with_new, reports)):
-            self._enter_phase("loading")  # no node has another version to compare it with
-        elif self.phase == "canary" and self._has_no_room_to_compare(reports):
-            self._step_without_canary(faults or {})
         elif self.phase == "canary":
-            self.lacks_canary = False
-            self._choose_canaries(elapsed_s, now - self.started_at, reports)
-            if self.fault_gate:
-                self._apply_fault_gate(self.fault_gate, reports, faults or {})
-            else:
-                self._apply_gates(elapsed_s, now - self.started_at, reports)
+            self._step_canaries(elapsed_s, now - self.started_at, reports, faults or {})
         if self.phase == "loading":
             self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
             if self._all_reached_target(reports):
@@ -448,10 +429,30 @@ class Rollout(Struct):
 
     # -- internals -------------------------------------------------------------------------
 
-    def _has_no_room_to_compare(self, reports: Mapping[str, NodeReport]) -> bool:
-        return bool(self.swapping_nodes) and all(
-            report.swaps_in_place or self._is_stuck_with_new(node) for node, report in reports.items()
-        )
+    def _step_canaries(
+        self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport], faults: ConfirmedFaults
+    ) -> None:
+        if lost := [node for node in self._find_lost_canaries(reports) if self.transitions[node].replaces]:
+            self.roll_back(
+                f"the canary {self.transitions[lost[0]].replaces} went offline, and so did the next one, "
+                f"{lost[0]}; it may take its nodes down"
+            )
+        elif reports and all(map(self._is_stuck_with_new, reports)):
+            self._enter_phase("loading")  # no node has another version to compare it with
+        elif self.swapping_nodes and not any(self._can_compare(node, reports) for node in reports):
+            self._step_without_canary(faults)
+        else:
+            self.lacks_canary = False
+            self._choose_canaries(elapsed_s, age_s, reports)
+            if self.fault_gate:
+                self._apply_fault_gate(self.fault_gate, reports, faults)
+            elif self.policy.labels:
+                self._apply_label_gate(self.policy.labels, elapsed_s, reports)
+            else:
+                self._apply_gates(age_s, reports)
+
+    def _can_compare(self, node: str, reports: Mapping[str, NodeReport]) -> bool:
+        return not (reports[node].swaps_in_place or self._is_stuck_with_new(node))
 
     def _step_without_canary(self, faults: ConfirmedFaults) -> None:
         self.transitions = {}
@@ -464,8 +465,9 @@ class Rollout(Struct):
 
     def _try_to_finish_rollback(self, reports: Mapping[str, NodeReport]) -> None:
         """End the rollback once it waits only for failed nodes. Those that answer with the new version become stuck."""
-        if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
-            for node in self.awaited_nodes(reports):
+        awaited = self.awaited_nodes(reports)
+        if all(node in self.transitions and self.transitions[node].reason for node in awaited):
+            for node in awaited:
                 state = self._current_state(reports[node])
                 if state is not None and state.active_version == self.new_version:
                     self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
@@ -651,17 +653,9 @@ class Rollout(Struct):
             if outages.isdisjoint((reports[node].site, round(lost_at) + seconds) for seconds in nearby_seconds)
         ]
 
-    def _find_lost_replacement(self, reports: Mapping[str, NodeReport]) -> str | None:
-        """Return a lost canary that had itself replaced a lost one, if there is any."""
-        return next((node for node in self._find_lost_canaries(reports) if self.transitions[node].replaces), None)
-
     def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Replace the canaries that are lost or get no requests, and add more until there are enough."""
-        candidates = [
-            node
-            for node in self._candidates(reports)
-            if not (reports[node].swaps_in_place or self._is_stuck_with_new(node))
-        ]
+        candidates = [node for node in self._candidates(reports) if self._can_compare(node, reports)]
         lost = set(self._find_lost_canaries(reports))
         busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
         for node, transition in list(self.transitions.items()):
@@ -818,11 +812,8 @@ class Rollout(Struct):
         # Rounding first keeps a floating-point error from adding a canary.
         return max(1, ceil(round((1 if self.fault_gate else self.policy.canary) * node_count, 6)))
 
-    def _apply_gates(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
-        """Roll back or go on to loading, once the label gate (`policy.labels`) or the other gates can decide."""
-        if self.policy.labels:
-            self._apply_label_gate(self.policy.labels, elapsed_s, reports)
-            return
+    def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+        """Roll back or go on to loading, once the gates on shadowed requests can decide."""
         counts = sum_shadow_counts([self._shadow_counts_of(reports[node], age_s) for node in self.transitions])
         if counts != self.shadow_counts:
             self.shadow_counts = counts
