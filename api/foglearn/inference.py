@@ -86,13 +86,12 @@ class InferenceClient:
 
     request_bytes: Final = 1 << 19
 
-    def __init__(self, client: Client, model: str, version: int = 0, node: str = "") -> None:
+    def __init__(self, client: Client, model: str, node: str = "") -> None:
         """Fetch the route, and wait up to the client's timeout for a node to be ready.
 
         Args:
             client: The connection to the fleet.
-            model: NAME, NAME:NUMBER or NAME:TAG. A bare name with `version` 0 means whichever version is being served.
-            version: The version's number, or 0 to go by `model`.
+            model: NAME, NAME:NUMBER or NAME:TAG. A bare name means whichever version is being served.
             node: The only node to ask. If it is empty, any node may answer.
 
         Raises:
@@ -103,7 +102,7 @@ class InferenceClient:
         """
         self._client = client
         self._clock = client.now
-        self._route_request = OpenInference(f"{model}:{version}" if version else model, node)
+        self._route_request = OpenInference(model, node)
         self._attempts: dict[str, _Attempt] = {}
         self._failed_at: dict[str, float] = {}
         self._keys: dict[str, FrameKey] = {}
@@ -113,13 +112,12 @@ class InferenceClient:
             if client.now() >= deadline:
                 subject = f"{node} is not" if node else "no node is"
                 raise TimedOut(
-                    f"{subject} ready for {self._route_request.model} after {client.timeout_s:g} s; "
+                    f"{subject} ready for {model} after {client.timeout_s:g} s; "
                     f"`fogctl job status {route.jobs[0]}` says why"
                 )
             client.process_next_event(client.now() + RETRY_DELAY_S)
         self.route: InferenceRoute = route
-        names_a_version = ":" in self._route_request.model
-        self._version = route.version if names_a_version else 0
+        self._version = route.version if ":" in model else 0
         if self._version:  # ask by number from now on, because a tag may move to another version
             self._route_request = OpenInference(f"{route.model}:{route.version}", node)
 

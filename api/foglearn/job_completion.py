@@ -259,10 +259,7 @@ def _takes_work(node: NodeSummary) -> bool:
 
 
 def is_selected(job: JobFile, node: NodeSummary) -> bool:
-    select = job.nodes.select
-    matches_name_or_tier = node.node in select.names if select.names else not select.tier or node.tier in select.tier
-    matches_site = not select.site or node.site in select.site
-    return matches_name_or_tier and matches_site and (select.labels or {}).items() <= node.labels.items()
+    return job.nodes.select.admits(node.node, node.tier, node.site, node.labels)
 
 
 def _possible_roots(job: JobFile, nodes: Sequence[NodeSummary], data_nodes: Sequence[NodeSummary]) -> list[NodeSummary]:

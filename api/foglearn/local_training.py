@@ -12,10 +12,8 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.wire.api.states import FINISHED
 from foglearn.choosing.local_data import find_local_path
-from foglearn.history import round_records
 from foglearn.jobfile import checked_spec
-from foglearn.result import Result
-from foglearn.simulation import Run, SimSetting, run_simulation, simulated_results
+from foglearn.simulation import Run, SimSetting, finished_run, run_simulation
 from foglearn.submission import print_note
 from foglearn.training import announce, choose_local_job, plain_changes
 
@@ -71,7 +69,6 @@ def run_here(
         world, status, _ = run_simulation(setting, lambda world, closed, rounds: on_round(closed, rounds))
     except (ConfigError, JobFailed) as error:
         raise type(error)(_plain(str(error))) from None
-    results, read = simulated_results(world, status.job)
     status = replace(
         status,
         state=FINISHED,
@@ -80,12 +77,7 @@ def run_here(
         notes=_without_fleet(status.notes or ()),
         warnings=_without_fleet(status.warnings or ()),
     )
-    return Run(
-        status,
-        round_records(status, costs=False),
-        status.metrics,
-        {key: Result(body, read, "") for key, body in results.items()},
-    )
+    return finished_run(world, status, costs=False)
 
 
 def _without_fleet(lines: Iterable[str]) -> tuple[str, ...]:

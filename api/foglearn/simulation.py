@@ -44,6 +44,7 @@ from foglearn.history import Progress, ProgressReporter, Record, round_records
 from foglearn.job_completion import complete_from_this_machine
 from foglearn.job_polling import full_status, require_finished
 from foglearn.jobfile import JobSource, checked_spec, refuse_registry_models, without_labels
+from foglearn.long_work import Log
 from foglearn.pretrained import with_pretrained_base
 from foglearn.result import Result
 from foglearn.settings import load_settings
@@ -154,7 +155,6 @@ def simulate(
     METHODS.allow(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)
     if local and (faults or links != "wifi" or level != "chunk"):
         raise ConfigError("local=True has no links or faults; leave it out, or leave out links, level and faults")
-    paths = {"links": links, "topology": topology, "faults": faults}
     options = {
         "nodes": nodes,
         "level": level,
@@ -162,10 +162,12 @@ def simulate(
         "limit_s": limit_s,
         "allow_models": allow_models,
         "local": local,
+        "links": os.path.expanduser(links),
+        "topology": os.path.expanduser(topology),
+        "faults": os.path.expanduser(faults),
     }
-    files = {key: os.path.expanduser(path) for key, path in paths.items()}
     spec = checked_spec(job, name, changes, is_single_site=not topology)
-    setting = config.convert({"spec": spec, **options, **files}, SimSetting)
+    setting = config.convert({"spec": spec, **options}, SimSetting)
     reporter = ProgressReporter(progress, costs=not local)
 
     def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
@@ -176,14 +178,14 @@ def simulate(
     with breakpoints_allowed():
         world, status, _ = run_simulation(setting, on_progress, log=print_note)
     reporter.report(status, final=True)
-    project = setting.spec.get("learner", {}).get("project", "")
+    return finished_run(world, status, costs=not local, project=setting.spec.get("learner", {}).get("project", ""))
+
+
+def finished_run(world: Simulation, status: JobStatus, costs: bool, project: str = "") -> Run:
+    """Return a finished job with its results. Without `costs`, its history has no times, bytes and joules."""
     results, read = simulated_results(world, status.job)
-    return Run(
-        status,
-        round_records(status, costs=not local),
-        status.metrics,
-        {key: Result(body, read, project) for key, body in results.items()},
-    )
+    by_round = {key: Result(body, read, project) for key, body in results.items()}
+    return Run(status, round_records(status, costs), status.metrics, by_round)
 
 
 def run_simulation(
@@ -192,7 +194,7 @@ def run_simulation(
     trace: TextIO | None = None,
     on_start: Callable[[], None] = lambda: None,
     try_export: bool = True,
-    log: Callable[[str], None] = lambda text: None,
+    log: Log = lambda text: None,
 ) -> tuple[Simulation, JobStatus, float]:
     """Run a job in the simulator. Raises the errors of `simulate`.
 

@@ -49,14 +49,7 @@ def matching_nodes(patterns: Sequence[str], on: Sequence[str], nodes: Sequence[N
     if not on:
         return matches
     select = parse_node_selector(on)
-    matches = [
-        node
-        for node in matches
-        if (not select.names or node.node in select.names)
-        and (not select.tier or node.tier in select.tier)
-        and (not select.site or node.site in select.site)
-        and (select.labels or {}).items() <= node.labels.items()
-    ]
+    matches = [node for node in matches if select.admits(node.node, node.tier, node.site, node.labels)]
     if not matches:
         raise ConfigError(
             f"no node matches {' and '.join(map(repr, [*patterns, *on]))}; "

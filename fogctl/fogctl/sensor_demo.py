@@ -156,15 +156,12 @@ class SensorDemo:
             return
         if not isinstance(fields, dict):
             return
-        if quietly:
-            self._latest[message.topic] = fields
-            return
         is_event = message.topic.endswith("/events")
-        if is_event or fields.get("state") != self._latest.get(message.topic, {}).get("state"):
+        if not quietly and (is_event or fields.get("state") != self._latest.get(message.topic, {}).get("state")):
             shown = fields if is_event else {key: fields.get(key) for key in ("alive", "state", "reason")}
             self._out.note(f"  {message.topic} {json.dumps(shown)}")
-        if is_event:
-            self._events.append(fields)
+            if is_event:
+                self._events.append(fields)
         self._latest[message.topic] = fields
 
     def _show_configuration(self, node: str, pump: str) -> None:

@@ -75,14 +75,7 @@ def _selected_holders(name: str, nodes: Sequence[NodeSummary], select: NodeSelec
     holder_names = [node.node for node in holders]
     if lacking := [node for node in select.names if node not in holder_names]:
         raise ConfigError(f"{name} is not on {format_list(lacking)}, but on {format_list(holder_names)}")
-    selected = [
-        node
-        for node in holders
-        if (not select.names or node.node in select.names)
-        and (not select.tier or node.tier in select.tier)
-        and (not select.site or node.site in select.site)
-        and (select.labels or {}).items() <= node.labels.items()
-    ]
+    selected = [node for node in holders if select.admits(node.node, node.tier, node.site, node.labels)]
     if not selected:
         raise ConfigError(f"{name} is on {format_list(holder_names)}, and the selection has none of these nodes")
     if select.names or select.tier:

@@ -85,10 +85,10 @@ class ShiftScenario:
     Requests use images from the training split. Accuracy is measured on the test split, whose labels are never sent.
     """
 
-    def __init__(self, client: Client, data: Dataset, seed: int = 0, model: str = "") -> None:
+    def __init__(self, client: Client, data: Dataset, seed: int = 0) -> None:
         self.client = client
         self.data = data
-        self.model = model or data.name
+        self.model = data.name
         self.shift_pixels = 2 if data.name == "mnist" else 1
         self.rng = np.random.default_rng(seed)
         self.job = ""

@@ -39,6 +39,7 @@ from foglearn.job_polling import require_finished
 from foglearn.settings import Settings
 
 if TYPE_CHECKING:
+    from fog_learning.job.sections import Nodes
     from fogctl.web.server import WebServer
     from foglearn.fleet.local_fleet import LocalFleet
 
@@ -319,8 +320,9 @@ def _check_job_fits(spec: dict[str, Any], fleet: LocalFleet) -> None:
     from fog_learning.models.groups import check_groups_match_fleet
     from fog_learning.validation.job_reader import job_from
 
-    check_node_selection(spec, fleet.tiers_and_sites())
-    check_groups_match_fleet(job_from(spec), fleet.tiers_and_sites())
+    job = job_from(spec)
+    check_node_selection(job.nodes, fleet.tiers_and_sites())
+    check_groups_match_fleet(job, fleet.tiers_and_sites())
 
 
 def _wait_until_ready(out: Output, fleet: LocalFleet, unequal: bool) -> None:
@@ -427,24 +429,17 @@ def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool)
         yield server
 
 
-def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[str, str]]) -> None:
+def check_node_selection(nodes: Nodes, node_locations: dict[str, tuple[str, str]]) -> None:
     """Raise ConfigError if the demo's fleet can never provide the nodes that the job asks for.
 
     `node_locations` maps each node to its tier and site.
     """
-    nodes = spec["nodes"]
-    names = nodes["select"]["names"]
-    tiers = nodes["select"]["tier"]
-    sites = nodes["select"]["site"]
-    count = nodes["count"]
+    count = nodes.count
     available_text = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in node_locations.items())
-    if unknown := sorted(set(names) - node_locations.keys()):
+    if unknown := sorted(set(nodes.select.names) - node_locations.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {available_text}")
     matching_nodes = [
-        name
-        for name, (tier, site) in node_locations.items()
-        if (name in names if names else not tiers or tier in tiers)  # names take the place of tiers
-        and (not sites or site in sites)
+        name for name, (tier, site) in node_locations.items() if nodes.select.admits(name, tier, site, {})
     ]
     if not matching_nodes:
         raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")

@@ -212,19 +212,15 @@ def _simulate_seeds(
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
 
-    settings = [
-        replace(setting, seed=setting.seed + k, spec={**setting.spec, "seed": setting.spec["seed"] + k})
-        for k in range(seeds)
-    ]
+    labelled_runs = []
+    for step in range(seeds):
+        run = replace(setting, seed=setting.seed + step, spec={**setting.spec, "seed": setting.spec["seed"] + step})
+        labelled_runs.append((f"seed {run.seed}", partial(_simulate_one_seed, run, methods)))
     with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
         runner = Runner(pool=pool)
         runner.on_progress = lambda progress: show_progress(
             progress.fraction, f"{progress.finished} of {progress.total} runs"
         )
-        labelled_runs = [
-            (f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods))
-            for seed_setting in settings
-        ]
         return runner.results("", labelled_runs)
 
 
@@ -259,7 +255,7 @@ def _simulate(
     from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
     from fogctl.show.result_files import result_file_lines
-    from foglearn.result import write_result
+    from foglearn.result import fields_json, write_result
     from foglearn.simulation import run_simulation, simulated_results
 
     notes = NoteDeduplicator()
@@ -295,13 +291,8 @@ def _simulate(
     result = summarise(setting, simulation, status, real_s, details)
     if status.report:
         result.data.setdefault("report", reply_to_json(status.report))  # a Learner's metric may have this name
-    if status.problems:
-        result.data["problems"] = list(status.problems)
-        result.lines.extend(f"problem: {problem}" for problem in status.problems)
-    if status.warnings:
-        result.data["warnings"] = list(status.warnings)
-    if status.notes:
-        result.data["notes"] = list(status.notes)
+    result.data.update(fields_json(status, "problems", "warnings", "notes"))
+    result.lines.extend(f"problem: {problem}" for problem in status.problems)
     if status.limit and not setting.local:
         result.data.setdefault("limit", reply_to_json(status.limit))
         result.lines.append(status.limit.text)
@@ -341,22 +332,21 @@ def _local_result(
     """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
     from fogctl.show.summary import brief_result_lines
     from fogctl.show.watch import model_quality_rows, result_lines
+    from foglearn.result import fields_json
 
     # Under differential privacy, the error bar of the noisy accuracy is reported too.
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
-    data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in reported_metrics}}
-    data |= {
+    data: dict[str, Any] = {
+        "job": status.job,
+        **{name: status.metrics.get(name) for name in reported_metrics},
         "rounds": status.round,
         "nodes": len(simulation.nodes) - 1,  # without the cloud node
         "local": True,
         "real_s": round(real_s, 3),
         "job_seed": setting.spec["seed"],
+        "history": [{"round": entry.round, **entry.numbers} for entry in status.history],
     }
-    data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]  # `numbers` are metrics
-    if status.class_metrics:
-        data["class_metrics"] = reply_to_json(status.class_metrics)
-    if status.detection_metrics:
-        data["detection_metrics"] = reply_to_json(status.detection_metrics)
+    data |= fields_json(status, "class_metrics", "detection_metrics")
     if status.baseline:
         data.setdefault("baseline", reply_to_json(status.baseline))  # a Learner's metric may have this name
     rows = [
@@ -394,8 +384,11 @@ def _simulated_result(
         "events": events,
         "real_s": round(real_s, 3),
         "log_digest": digest,
+        "links": setting.links,
+        "level": setting.level,
+        "seed": setting.seed,
+        "job_seed": setting.spec["seed"],
     }
-    data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
     # A simulation leaves no version in a registry.
     lines = training_summary_lines(replace(status, version=""), details, next_command="")
     radio = simulation.radio_report(status.job)  # None unless a base station is simulated

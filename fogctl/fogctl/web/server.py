@@ -64,7 +64,8 @@ class WebServer:
         a new link whenever the previous one has been used. It leads to `screen`, such as `label/washers`.
         """
         self._screen = screen
-        host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
+        host = listen_options.host
+        host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [host]
         self.access = AccessControl(
             read_token(listen_options.token_file) if listen_options.token_file else "",
             host_names,
@@ -89,19 +90,14 @@ class WebServer:
                 f"--tls-key {listen_options.tls_key}: "
                 f"expected the PEM key of {listen_options.tls_cert} ({error.strerror})"
             ) from None
-        with explain_os_error(
-            f"cannot listen on {listen_options.host}:{listen_options.port}", "choose another --port or --host"
-        ):
+        with explain_os_error(f"cannot listen on {host}:{listen_options.port}", "choose another --port or --host"):
             self._socket = socket.create_server(
-                (listen_options.host, listen_options.port),
-                family=socket.AF_INET6 if ":" in listen_options.host else socket.AF_INET,
+                (host, listen_options.port),
+                family=socket.AF_INET6 if ":" in host else socket.AF_INET,
             )
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
         # The URL needs a name that the certificate covers, and that is not a wildcard.
-        if listen_options.host in host_names:
-            name = listen_options.host
-        else:
-            name = next((name for name in host_names if "*" not in name), "localhost")
+        name = host if host in host_names else next((name for name in host_names if "*" not in name), "localhost")
         self.port: int = self._socket.getsockname()[1]
         scheme = "https" if listen_options.tls_cert else "http"
         url_host = f"[{name}]" if ":" in name else name  # an IPv6 address needs brackets

@@ -397,6 +397,13 @@ class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
     node set --label`.
     """
 
+    def admits(self, node: str, tier: str, site: str, labels: Mapping[str, str]) -> bool:
+        return (
+            (node in self.names if self.names else not self.tier or tier in self.tier)
+            and (not self.site or site in self.site)
+            and (self.labels or {}).items() <= labels.items()
+        )
+
 
 class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
     """The nodes that hold the job's data. They are chosen when the job is submitted: all matching nodes, or `count` of
