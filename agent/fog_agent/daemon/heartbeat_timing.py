@@ -51,7 +51,8 @@ class HeartbeatScheduler:
         self._presence_sent_at: float | None = None
 
     def next_timer(self) -> float | None:
-        return min(self._announce_at, self._heartbeat_at, self._presence_refresh_at) if self.connected else None
+        due_at = min(self._announce_at, self._heartbeat_at, self._presence_refresh_at)
+        return due_at if self.connected and due_at < inf else None
 
     def on_connected(self, now: float, urgent: bool = False) -> None:
         """Schedule an announcement, almost at once on the first connection and with jitter on later ones.
