@@ -119,8 +119,7 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     # Attach the slot to the aggregation tree: below a cluster head, or directly below the root task.
     parent_node = file.specified_topology.parents.get(newcomer.node, "")
     assignments_on_parent = job.assignment_index.in_order(job.assignment_index.on_node(parent_node))
-    # Only cluster heads have a `home`, the (site, tier) where they belong.
-    head = next((assignment.task for assignment in assignments_on_parent if assignment.home[0]), "")
+    head = next((assignment.task for assignment in assignments_on_parent if assignment.binding == "tree"), "")
     # Without a role for the inner nodes of the tree, the method has no cluster heads.
     if not method.role_names("tree"):
         head = job.root

@@ -139,16 +139,11 @@ def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str
     return f"{assignment.task} is placed on {target.node}: {node.node} may not run the job's strategy"
 
 
-def _is_cluster_head(assignment: Assignment) -> bool:
-    """Whether the task is an inner node of the aggregation tree. Only those have a `home`, where they belong."""
-    return bool(assignment.home[0])
-
-
 def _head_restarts_slowly(job: Job, assignment: Assignment, node: Node, rules: Rules) -> bool:
     """Whether a cluster head has lost its worker, and moving it is quicker than the start of a new one."""
     worker = worker_of(job, node)
     is_down = job.state == RUNNING and assignment.has_run and worker is not None and worker.phase != READY
-    return is_down and _is_cluster_head(assignment) and job.worker_start_s.get(node.node, 0.0) > rules.return_s
+    return is_down and assignment.binding == "tree" and job.worker_start_s.get(node.node, 0.0) > rules.return_s
 
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
@@ -157,7 +152,7 @@ def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
     Nothing changes if the job has no cluster heads, names its parents, or forms its tree automatically.
     """
     if (
-        not any(_is_cluster_head(other) for other in job.assignments)
+        not any(other.binding == "tree" for other in job.assignments)
         or job.tree_view is not UNSET  # the tree is automatic
         or tree.configured_topology(job).parents
     ):
@@ -222,7 +217,7 @@ def _choose_target(
         return preferred[0]
     if assignment.dataless_slot:
         return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
-    if _is_cluster_head(assignment):
+    if assignment.binding == "tree":
         return tree.choose_successor(job, assignment, candidates, replica_holder)
     if job.is_chain:  # the stages of one node would take turns
         task_counts = {node.node: _load_sort_key(job, assignment, node)[1] for node in candidates}
@@ -249,18 +244,18 @@ def _recover(
     now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]
 ) -> list[str]:
     """Move a task whose node is gone or cannot run it."""
-    if assignment.away_since is not None and assignment.node == only_data_node(job):
+    away_since = assignment.away_since
+    if away_since is not None and assignment.node == only_data_node(job):
         return []  # the job has to wait for that node's data anyway
-    gone_since = assignment.away_since if assignment.away_since is not None else now
-    recovery_plan = plan_recovery(job, assignment, gone_since, node_table, rules)
-    if recovery_plan.due_at is None or (assignment.away_since is not None and now < recovery_plan.due_at):
+    recovery_plan = plan_recovery(job, assignment, now if away_since is None else away_since, node_table, rules)
+    if recovery_plan.due_at is None or (away_since is not None and now < recovery_plan.due_at):
         return []
     target = _choose_target(job, assignment, node_table, busy, recovery_plan.source)
     if target is None:
         return []
     text = (
         f"{assignment.task} moves from {assignment.node}, "
-        f"which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
+        f"which {'is gone' if away_since is not None else 'refuses it'}, to {target.node}"
     )
     _assign_to_node(job, assignment, target, recovery_plan.source)
     if recovery_plan.source:
@@ -314,7 +309,7 @@ def _switch_checkpoint_source(
     if source is not None and (source.state != OFFLINE or now - source.since < rules.move_after_s):
         return []
     replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.checkpoint_source)
-    if not replicas and not _is_cluster_head(assignment) and not assignment.inheritable:
+    if not replicas and assignment.binding != "tree" and not assignment.inheritable:
         return []
     new_source = newest_holder(replicas)
     assignment.fetch_anew(new_source)

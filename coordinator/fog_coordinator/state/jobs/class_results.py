@@ -53,9 +53,7 @@ def class_metrics_from_counts(
         for label, class_total in totals.items()
     )
     cells = confusion_matrix(confusion_matrix_or_class_totals(counts))
-    matrix: tuple[tuple[int, ...], ...] = ()
-    if cells:
-        matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals)
+    matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals if cells)
     return ClassMetrics(round=round_number, classes=classes, confusion=matrix)
 
 

@@ -67,6 +67,6 @@ def fetched_on_chain(job: Job, node: Node) -> int:
 
 
 def _chain_choices(job: Job, node: Node) -> dict[int, CutChoice]:
-    entries = job.serving.split_state.entries if job.serving and job.serving.split_state else {}
+    entries = job.split_state.entries if job.split_state else {}
     cuts = entries.get(job.assignment_index.on_node(node.node)[0].task) if entries else None
     return {} if cuts is None else cuts.versions

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, islice, takewhile
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -48,14 +48,14 @@ def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
     Sums are capped at the largest integer that is exact as a float. `skipped` counts requests that were not shadowed.
     """
     requests = sum(canary.requests for canary in canaries)
+    sums: dict[str, Any] = {
+        name: min(MAX_SAFE_INTEGER, sum(getattr(canary, name) for canary in canaries))
+        for name in ("requests", "agreed", "active_errors", "standby_errors", "skipped")
+    }
     return ShadowCounts(
-        requests=min(MAX_SAFE_INTEGER, requests),
-        agreed=min(MAX_SAFE_INTEGER, sum(canary.agreed for canary in canaries)),
-        active_errors=min(MAX_SAFE_INTEGER, sum(canary.active_errors for canary in canaries)),
-        standby_errors=min(MAX_SAFE_INTEGER, sum(canary.standby_errors for canary in canaries)),
+        **sums,
         active_p95_s=sum(canary.active_p95_s * canary.requests for canary in canaries) / max(1, requests),
         standby_p95_s=sum(canary.standby_p95_s * canary.requests for canary in canaries) / max(1, requests),
-        skipped=min(MAX_SAFE_INTEGER, sum(canary.skipped for canary in canaries)),
     )
 
 
