@@ -329,9 +329,7 @@ class MqttConnection:
             if self._close_request.requested.is_set() and self._try_close(now):
                 return None
             if self._all_refused and now >= self.connected_at + ALL_REFUSED_RETRY_S:
-                self._record_end(
-                    ConnectionEnd("lost", f"{self._address} refuses {self._config.login_text} every subscription")
-                )
+                self._record_end("lost", f"{self._address} refuses {self._config.login_text} every subscription")
             if self.connack_received and self._end is None:
                 self._sync_subscriptions()
             # A single exchange after a sleep is checked at once, so that the thread need not wake for that.
@@ -413,11 +411,9 @@ class MqttConnection:
         is_busy = self._has_new_messages or self._client.has_partial_packet or not self._is_drained()
         self._has_new_messages = False
         if self._subscriptions.is_overdue(now, is_busy and self.connected_at > 0):
-            self._record_end(ConnectionEnd("lost", f"{self._address} does not answer a subscription"))
+            self._record_end("lost", f"{self._address} does not answer a subscription")
         elif self._subscriptions.has_recovered and self._is_drained():
-            self._record_end(
-                ConnectionEnd("lost", "connecting anew, since a subscription is granted now", planned=True)
-            )
+            self._record_end("lost", "connecting anew, since a subscription is granted now", planned=True)
             self._disconnect()
 
     def _check_link(self, now: float) -> None:
@@ -438,9 +434,7 @@ class MqttConnection:
         wants_longer_keepalive = options.keepalive_s > self._requested_keepalive_s and self._broker_keepalive_s is None
         if wants_longer_keepalive and self._is_drained():
             # The broker learns the interval only at CONNECT, and would drop a connection that is silent for longer.
-            self._record_end(
-                ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True)
-            )
+            self._record_end("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True)
             self._disconnect()
             return
         self.keepalive.interval_s = min(self._keepalive_s or MAX_IDLE_S, options.nat_timeout.max_idle_s(now))
@@ -450,7 +444,7 @@ class MqttConnection:
         elif verdict == "dead":
             silence_s = now - self.keepalive.alive_at
             reason = f"connection to {self._address} lost: no answer for {silence_s:.0f} s"
-            self._record_end(ConnectionEnd("lost", reason))
+            self._record_end("lost", reason)
 
     @property
     def _keepalive_s(self) -> int:
@@ -460,11 +454,9 @@ class MqttConnection:
 
     def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
         """Return the kernel's TCP statistics, and pass them to the `meter`, which estimates the link's speed."""
-        state = self._state
-        client = self._client
         if (info := tcp_info(sock)) is not None:
-            receiving = client.has_partial_packet and state.down_throttle.bytes_per_s is None
-            state.meter.sample(now, info, receiving)
+            receiving = self._client.has_partial_packet and self._state.down_throttle.bytes_per_s is None
+            self._state.meter.sample(now, info, receiving)
         return info
 
     def _read(self) -> None:
@@ -517,9 +509,9 @@ class MqttConnection:
             return ConnectionEnd("refused", f"{self._address} {hint}")
         return ConnectionEnd("refused", f"{self._address} {symptom}", version_refused=True)
 
-    def _record_end(self, end: ConnectionEnd) -> None:
+    def _record_end(self, kind: EndKind, reason: str, **flags: bool) -> None:
         """Record why the connection ends, unless a reason is already recorded."""
-        self._end = self._end or end
+        self._end = self._end or ConnectionEnd(kind, reason, **flags)
 
     def _sync_subscriptions(self) -> None:
         """Send the changes of subscriptions, and emit `Connected` once the broker has answered all of them."""
@@ -624,21 +616,17 @@ class MqttConnection:
         if reason.is_failure:
             if str(reason) == "Unsupported protocol version":
                 version_name = "MQTT 5" if self.version == V5 else "MQTT 3.1.1"
-                self._record_end(
-                    ConnectionEnd("refused", f"{self._address} refuses {version_name}", version_refused=True)
-                )
+                self._record_end("refused", f"{self._address} refuses {version_name}", version_refused=True)
             elif feature := _NEEDED_FEATURES.get(str(reason)):
-                self._record_end(ConnectionEnd("refused", f"{self._address} must allow {feature}"))
+                self._record_end("refused", f"{self._address} must allow {feature}")
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
                 hint = "; check broker.username and broker.password" if denied and not self._config.tls_cert else ""
                 self._record_end(
-                    ConnectionEnd(
-                        "refused",
-                        f"{self._address} refuses {self._config.login_text}: {reason}{hint}",
-                        credentials_refused=denied,
-                        login_refused=denied,
-                    )
+                    "refused",
+                    f"{self._address} refuses {self._config.login_text}: {reason}{hint}",
+                    credentials_refused=denied,
+                    login_refused=denied,
                 )
             return
         self.connack_received = True
@@ -686,7 +674,7 @@ class MqttConnection:
                     f"another {self._options.name!r} has connected, and the newer one stays; "
                     "give each machine a name of its own"
                 )
-                self._record_end(ConnectionEnd("taken_over", f"{self._address}: {explanation}"))
+                self._record_end("taken_over", f"{self._address}: {explanation}")
             return
         self._state.emit(message)
 
@@ -714,6 +702,6 @@ class MqttConnection:
     ) -> None:
         if getattr(flags, "is_disconnect_packet_from_server", False):
             self._client.closed_by_broker = True
-            self._record_end(ConnectionEnd("lost", f"{self._address} closed the connection: {reason}"))
+            self._record_end("lost", f"{self._address} closed the connection: {reason}")
         else:
             self._disconnect_reason = str(reason)

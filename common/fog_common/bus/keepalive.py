@@ -59,7 +59,7 @@ class Keepalive:
 
     def record_sent(self, now: float) -> None:
         if not self.idle_before_s:
-            self.idle_before_s = now - max(self._sent_at, self._received_at)
+            self.idle_before_s = now - self.active_at
         self._sent_at = now
 
     def check(self, now: float, info: TcpInfo | None, receiving: bool) -> KeepaliveAction:

@@ -200,8 +200,7 @@ class BusState:
     def resubscribe_all(self) -> None:
         """Subscribe to all filters again, because a new connection has no subscriptions."""
         with self._lock:
-            self._subscription_changes.clear()
-            self._subscription_changes.extend(self._filters.items())
+            self._subscription_changes = deque(self._filters.items())
 
     def retry_subscriptions(self, changes: Iterable[SubscriptionChange]) -> None:
         """Queue these subscriptions again, if they are still wanted."""

@@ -62,8 +62,5 @@ class GuardedReader:
             # The total must not fall, or rise faster than the maximum power allows, with one second of slack.
             if not 0 <= total - last_total <= MAX_PLAUSIBLE_W * (now - last_read_at + 1.0):
                 raise NoReading(IMPLAUSIBLE)
-        if self._reader.interval_open and last_reading is not None:
-            self._last_reading = last_reading
-        else:
-            self._last_reading = (now, total)
+        self._last_reading = last_reading if self._reader.interval_open and last_reading else (now, total)
         return total

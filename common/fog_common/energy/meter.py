@@ -7,6 +7,7 @@ and network traffic into joules. The meter has no timer. Its owner calls `sample
 
 from __future__ import annotations
 
+from collections import defaultdict
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -57,14 +58,14 @@ class EnergyMeter:
         self._tail = RadioTail(self._model.radio)
         """Estimates the energy with which the radio wakes up, and stays awake after each transfer (its tail)."""
         self._discovery = SensorDiscovery(config, root, wait_s) if readers is None else None
-        self._readers = self._discovery.readers() if self._discovery is not None else readers or []
+        self._readers = self._discovery.readers() if self._discovery else readers or []
         self._counted_at: dict[str, float] = {}
         """The last time at which each reader gave a usable total."""
         self._failed_readers: dict[str, str] = {}
         """The reason, for each reader that has measured nothing for SENSOR_FAILURE_TIMEOUT_S or since the start."""
         self._last_totals: dict[str, float] = {}
-        self._joules: dict[str, float] = {}
-        self._joules_by_use: dict[str, float] = {}
+        self._joules = defaultdict[str, float](float)
+        self._joules_by_use = defaultdict[str, float](float)
         self._interval_start: tuple[float, ...] | None = None
         """The snapshot at the start of the current interval: the time, followed by the six counters of `sample`."""
         self._snapshot_at_request: tuple[float, ...] = ()
@@ -85,7 +86,7 @@ class EnergyMeter:
     @property
     def sensor_failures(self) -> dict[str, str]:
         """The reason for each sensor that should be measuring and is not."""
-        return {**(self._discovery.failures if self._discovery is not None else {}), **self._failed_readers}
+        return {**(self._discovery.failures if self._discovery else {}), **self._failed_readers}
 
     @property
     def warning(self) -> str | None:
@@ -195,11 +196,8 @@ class EnergyMeter:
 
         That includes a reader that answers only every other time, because a measurement needs two totals in a row.
         """
-        self._failed_readers = {
-            reader.name: self._failed_readers[reader.name]
-            for reader, _ in totals
-            if reader.name in self._failed_readers
-        }
+        failed = self._failed_readers
+        self._failed_readers = {reader.name: failed[reader.name] for reader, _ in totals if reader.name in failed}
         for reader, total in totals:
             name = reader.name
             if total is not None and (name in self._last_totals or name not in self._counted_at):
@@ -218,8 +216,7 @@ class EnergyMeter:
         """
         if self.config.reader == "none" or self.config.idle_w is None:
             return None
-        workers_cpu_s, workers_sent_bytes, workers_received_bytes = deltas[:3]
-        agent_cpu_s, agent_sent_bytes, agent_received_bytes = deltas[3:]
+        _, workers_sent_bytes, workers_received_bytes, _, agent_sent_bytes, agent_received_bytes = deltas
         model = self._model
         tail_before_j = self._tail.joules(since)
         sending_s = (workers_sent_bytes + agent_sent_bytes) / model.radio.send_bytes_s
@@ -227,24 +224,22 @@ class EnergyMeter:
         on_air_s = sending_s + receiving_s
         if on_air_s:
             self._tail.record_transfer(since, since + min(on_air_s, seconds))
-        agent_j = model.work_energy(agent_cpu_s, agent_sent_bytes, agent_received_bytes).work
+        agent_j = model.work_energy(*deltas[3:]).work
         idle_j = model.board.idle_w * seconds + agent_j  # the agent's own work belongs to no job, so it counts as idle
-        workers_energy = model.work_energy(workers_cpu_s, workers_sent_bytes, workers_received_bytes)
+        workers_energy = model.work_energy(*deltas[:3])
         tail_j = max(0.0, self._tail.joules(since + seconds) - tail_before_j)
         return workers_energy + EnergyBreakdown(idle=idle_j, tail=tail_j)
 
     def _add_joules(self, source: str, delta_j: float, breakdown: EnergyBreakdown | None) -> None:
         """Add joules to a source, and split them among the uses in the proportions of `breakdown`."""
-        self._joules[source] = self._joules.get(source, 0.0) + delta_j
+        self._joules[source] += delta_j
         if breakdown is not None and breakdown.total > 0:
             ratio_by_use = {use: getattr(breakdown, use) / breakdown.total for use in ENERGY_USES}
         else:
             ratio_by_use = {UNKNOWN_USE: 1.0}
         for use, ratio in ratio_by_use.items():
-            if not ratio:
-                continue
-            name = joules_counter(source, use)
-            self._joules_by_use[name] = self._joules_by_use.get(name, 0.0) + delta_j * ratio
+            if ratio:
+                self._joules_by_use[joules_counter(source, use)] += delta_j * ratio
 
     def _take_reader_delta(self, reader: EnergyReader, total: float | None) -> float | None:
         """Return a reader's joules in this interval, or None unless it gave a total at both ends."""

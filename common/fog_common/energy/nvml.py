@@ -99,12 +99,8 @@ class Nvml:
         code = self._child.wait()
         self._finaliser()
         self._child_exited = True
-        if code == -signal.SIGALRM:
-            self.failure_reason = "NVIDIA's library hangs"
-        elif code:
-            self.failure_reason = "NVIDIA's library crashes"
-        else:
-            self.failure_reason = None
+        if code:
+            self.failure_reason = "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes"
         return None
 
 

@@ -47,15 +47,16 @@ class Rapl:
     def read_joules(self, now: float) -> float | None:
         """Return the joules since this reader was created, or None if those since the last reading are unknown."""
         readings = [read_int(domain / "energy_uj") for domain in self._domains]
+        last_readings, self._last_readings = self._last_readings, readings
         delta_uj = 0.0
-        for reading, last, counter_range in zip(readings, self._last_readings, self._counter_ranges, strict=True):
-            if reading is None or last is None or (reading < last and not counter_range):
-                self._last_readings = readings
+        for reading, last, counter_range in zip(readings, last_readings, self._counter_ranges, strict=True):
+            if reading is None or last is None:
                 return None
             if reading >= last:
                 delta_uj += reading - last
-            else:  # the counter has wrapped around
-                delta_uj += reading + (counter_range or 0.0) - last
-        self._last_readings = readings
+            elif counter_range:  # the counter has wrapped around
+                delta_uj += reading + counter_range - last
+            else:
+                return None
         self._joules += delta_uj / 1e6
         return self._joules

@@ -116,8 +116,4 @@ class SensorDiscovery:
 
 def _overlaps(selected_reader: EnergyReader, sensor: type[Sensor]) -> bool:
     """Whether the sensor would count energy that the selected reader already counts."""
-    if selected_reader.covers == "node":
-        return True
-    reader_measures_gpus = selected_reader.covers == "cards"
-    sensor_measures_gpus = sensor.covers == "cards"
-    return reader_measures_gpus == sensor_measures_gpus
+    return selected_reader.covers == "node" or (selected_reader.covers == "cards") == (sensor.covers == "cards")

@@ -64,7 +64,7 @@ class OutgoingChunk:
         self.last_received_at = now
         self.sent_bytes = 0
         """The bytes of all frames sent, including retransmissions."""
-        blobs = MemoryBlobs()
+        self._blobs = blobs = MemoryBlobs()
         digest = stored_file(content).digest
         blobs.put(digest, content)
         # The endpoint's `chunk_bytes` is the size of one frame, not that of the file's chunk.
@@ -75,7 +75,6 @@ class OutgoingChunk:
             sender="", to="", body=_message_body(query, sealed), blobs=(BlobMeta(digest, len(content)),)
         )
         self._endpoint.send(now, _PEER, message, query.request_id)
-        self._blobs = blobs
 
     @property
     def is_acknowledged(self) -> bool:

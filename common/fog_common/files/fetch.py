@@ -164,7 +164,7 @@ class FileFetch:
                 or self._chunk.query.max_payload_bytes != self.max_payload_bytes
             ):
                 self._chunk_bytes = MIN_CHUNK_BYTES
-                self._stall_timeout_s = 2 * self._stall_timeout_s
+                self._stall_timeout_s *= 2
                 self.stalled = True
                 self._advance(now)
             else:
@@ -188,11 +188,11 @@ class FileFetch:
             self.progress_at = now
             self._next_timer_at = now + RETRY_S
         if received_chunk is not None:
-            self.received_bytes += len(received_chunk.content)
-            self._adapt_chunk_size(len(received_chunk.content), now - chunk.requested_at)
+            size_bytes = len(received_chunk.content)
+            self.received_bytes += size_bytes
+            self._adapt_chunk_size(size_bytes, now - chunk.requested_at)
             if self.max_bytes_per_s:
-                min_interval_s = IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
-                self._next_request_at = chunk.requested_at + min_interval_s
+                self._next_request_at = chunk.requested_at + IP_OVERHEAD * size_bytes / self.max_bytes_per_s
             try:
                 if self._check_disk_space():  # others write to the same disk
                     self._store_chunk(chunk.query.offset, received_chunk)
@@ -209,8 +209,7 @@ class FileFetch:
         self.awaits_unsealing = False
         self._spooled_bytes = 0
         self.error = error
-        self.progress_at = now
-        self._next_timer_at = now
+        self._next_timer_at = self.progress_at = now
 
     @property
     def _target_chunk_s(self) -> float:
@@ -277,18 +276,16 @@ class FileFetch:
     def _advance(self, now: float) -> None:
         """Request the next chunk, wait for the spool to be decrypted, or begin the final verification."""
         self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
+        self._chunk = None
         has_all_bytes = self.stored_bytes >= self.file.size_bytes
         if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (self._spooled_bytes and has_all_bytes):
-            self._chunk = None
             self.awaits_unsealing = True
             return
         if has_all_bytes:
-            self._chunk = None
             self._digest_check = DigestCheck(self._store, self._partial_name)
             self._next_timer_at = now
             return
         if now < self._next_request_at:
-            self._chunk = None
             self._next_timer_at = self._next_request_at
             return
         if self.max_bytes_per_s:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import Final, Literal
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
@@ -115,12 +115,12 @@ class ModelCollector(Struct):
     """The pending tasks that are offline."""
     left_at: float
     """When the last of the offline tasks left."""
-    models: dict[int, Blob | MissingModelReason] = field(default_factory=dict)
+    models: dict[int, Blob | MissingModelReason] = {}
     """Each slot's model, or why it is missing. It covers all slots once `Finish` has been returned."""
-    size_heap: list[tuple[int, int]] = field(default_factory=list)
+    size_heap: list[tuple[int, int]] = []
     """A heap of (-bytes, slot) of the collected models, so that the largest comes first."""
     collected_bytes: int = 0
-    sent_shared_to: set[str] = field(default_factory=set)
+    sent_shared_to: set[str] = set()
     """The tasks that asked for the shared weights and were sent them."""
     timer_at: float | None = None
     finished: bool = False
@@ -162,15 +162,16 @@ class ModelCollector(Struct):
             ):
                 self.offline_tasks.discard(sender)
                 self._add_model(self.pending_slots.pop(sender), model)
-        if not self.pending_slots or now >= self._deadline():
+        deadline = self._deadline()
+        if not self.pending_slots or now >= deadline:
             self.finished = True
             self.models |= {
                 slot: "away" if task in self.offline_tasks else "silent" for task, slot in self.pending_slots.items()
             }
             return [self.finish]
-        if self.timer_at != self._deadline():
-            self.timer_at = self._deadline()
-            commands.append(SetTimer(self.timer_at))
+        if self.timer_at != deadline:
+            self.timer_at = deadline
+            commands.append(SetTimer(deadline))
         return commands
 
     def waiting(self, now: float) -> Waiting:

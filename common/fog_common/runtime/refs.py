@@ -82,9 +82,7 @@ class BlobTable(Blobs):
 
         Return None unless the blob is both in memory and on the disk.
         """
-        if digest not in self._memory:
-            return None
-        if (mapped := self._disk.read(digest)) is None:
+        if digest not in self._memory or (mapped := self._disk.read(digest)) is None:
             return None
         self._memory[digest] = mapped
         return mapped
@@ -98,6 +96,13 @@ class BlobTable(Blobs):
 
     def __len__(self) -> int:
         return len(self._memory)
+
+
+def put_blob(blobs: Blobs, content: bytes | bytearray | memoryview) -> Blob:
+    """Store the bytes under their hash."""
+    blob = Blob(content_digest(content), len(content))
+    blobs.put(blob.digest, content)
+    return blob
 
 
 def is_transient(ref: Ref) -> bool:
@@ -212,24 +217,17 @@ class RefStore:
     def full_model_blob(self, task: str, ref: Ref) -> Blob:
         """Return a model of the job's result as a blob, completed if the codec is a `CompletingCodec`."""
         blob = self.blob(task, ref)
-        if not isinstance(self._codec, CompletingCodec):
+        if not isinstance(self._codec, CompletingCodec) or (encoded := self.blobs.get(blob.digest)) is None:
             return blob
-        if (encoded := self.blobs.get(blob.digest)) is None:
-            return blob
-        if (content := self._codec.complete(encoded)) is None:
-            return blob
-        blob = Blob(content_digest(content), len(content))
-        self.blobs.put(blob.digest, content)
-        return blob
+        content = self._codec.complete(encoded)
+        return blob if content is None else put_blob(self.blobs, content)
 
     def _to_hashed_blob(self, one_time_blob: Blob) -> Blob:
         """Name one-time bytes from another host by their hash, so that they can be stored and passed on."""
         content = self.blobs.get(one_time_blob.digest)
         if content is None:
             raise OpError(f"blob {one_time_blob.digest[:40]} ({one_time_blob.size} B) is not here")
-        blob = Blob(content_digest(content), len(content))
-        self.blobs.put(blob.digest, content)
-        return blob
+        return put_blob(self.blobs, content)
 
     def page_out(self, blob: Blob, busy: Container[tuple[str, str]]) -> None:
         """Free the memory of a blob that is on the disk, and of the read-only (`frozen`) values that it encodes.

@@ -59,11 +59,8 @@ class SafeLineFormatter(logging.Formatter):
         error = record.exc_info[1] if record.exc_info else None
         if error is None:
             return text
-        innermost = error.__traceback__
-        while innermost is not None and innermost.tb_next is not None:
-            innermost = innermost.tb_next
-        line_number = innermost.tb_lineno if innermost is not None else record.lineno
-        count, show_traceback = self._traceback_throttle.add(record.pathname, line_number, type(error).__name__)
+        line_numbers = [record.lineno, *(number for _, number in traceback.walk_tb(error.__traceback__))]
+        count, show_traceback = self._traceback_throttle.add(record.pathname, line_numbers[-1], type(error).__name__)
         lines = "".join(traceback.format_exception(error)).splitlines()
         if not show_traceback:
             return f"{text}: {printable(lines[-1], 300)} ({count} times so far)"

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
-from math import isfinite
+from math import inf, isfinite
 from typing import Final
 
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
@@ -47,12 +47,12 @@ class CachedExposition:
         self._clock = clock
         self._lock = threading.Lock()
         self._text = b""
-        self._expires_at: float | None = None
+        self._expires_at = -inf
 
     def text(self) -> bytes:
         """Return the page in text format 0.0.4. Errors are the same as for `render`."""
         with self._lock:  # a concurrent scrape reuses the text of the first
-            if self._expires_at is None or self._clock() >= self._expires_at:
+            if self._clock() >= self._expires_at:
                 self._text = render(self._collect_samples())
                 self._expires_at = self._clock() + CACHE_S
             return self._text
@@ -95,10 +95,9 @@ class SampleCollector(Collector):
 
 
 def _prometheus_samples(name: str, labels: tuple[str, ...], series: Sequence[Sample]) -> Iterator[PrometheusSample]:
-    label_count = len(labels)
     seen_labels: set[tuple[str, ...]] = set()
     for values, value in series:
-        if len(values) != label_count:
+        if len(values) != len(labels):
             raise ValueError(f"{name} has labels {labels}, got {values}")
         label_values = tuple(map(printable, values))
         if label_values not in seen_labels:  # labels that are equal after escaping would invalidate the page

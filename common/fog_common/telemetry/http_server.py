@@ -44,20 +44,16 @@ class PageServer:
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                self._respond(include_body=True)
-
-            def do_HEAD(self) -> None:
-                self._respond(include_body=False)
-
-            def _respond(self, include_body: bool) -> None:
                 render_page = pages.get(self.path.split("?", 1)[0])
                 page = Page(404, f"there are {', '.join(pages)}\n".encode()) if render_page is None else render_page()
                 self.send_response(page.status)
                 self.send_header("Content-Type", page.content_type)
                 self.send_header("Content-Length", str(len(page.body)))
                 self.end_headers()
-                if include_body:
+                if self.command == "GET":
                     self.wfile.write(page.body)
+
+            do_HEAD = do_GET
 
             def version_string(self) -> str:
                 return "foglearn"
@@ -85,7 +81,6 @@ class PageServer:
 
 
 class _Server(ThreadingHTTPServer):
-    daemon_threads = True
     block_on_close = False
 
     def handle_error(self, request: Any, client_address: Any) -> None:

@@ -19,18 +19,6 @@ RequestStage = Literal["queue", "compute", "network"]
 and writing.
 """
 STAGES: Final[tuple[RequestStage, ...]] = get_args(RequestStage)
-ERROR_REASONS: Final = (
-    "bad_input",
-    "unauthorized",
-    "not_found",
-    "too_large",
-    "unsupported",
-    "not_ready",
-    "queue_full",
-    "deadline",
-    "failed",
-)
-"""Reasons for which a request gets no answer."""
 ERROR_TEXTS: Final = {
     "bad_input": "the input did not fit the model",
     "unauthorized": "the sender had no valid token or permission",
@@ -43,7 +31,7 @@ ERROR_TEXTS: Final = {
     "failed": "the model failed while computing",
     "other": "the cause is unknown",
 }
-"""Each reason in plain words. What exactly was wrong may quote an input, so only the sender is told."""
+"""Why a request gets no answer, in plain words. What exactly was wrong may quote an input, so only the sender is told."""
 REQUEST_BUCKET_BOUNDS: Final = (
     0.0001,
     0.00025,
@@ -64,7 +52,7 @@ REQUEST_BUCKET_BOUNDS: Final = (
 """The upper bounds of the latency buckets, in seconds."""
 
 REQUESTS_COUNTER: Final = "requests"
-ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
+ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in ERROR_TEXTS}
 ALWAYS_REPORTED_COUNTERS: Final = frozenset((REQUESTS_COUNTER, *ERROR_COUNTERS.values()))
 """A worker reports these even if its node's config turns metrics off, or the job's status would show 0 requests."""
 ROW_COUNTERS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 SPEED_GAUGES: Final = {
     "flops": "flops_per_second",
@@ -41,12 +42,11 @@ class NodeSpeed(Struct, frozen=True):
 
     def with_cpu_share(self, share: float) -> NodeSpeed:
         """Return the speed of this node if its ops get only this share of a core."""
-        return NodeSpeed(
-            flops=self.flops * share if self.flops else self.flops,
-            op_s=self.op_s / share if self.op_s else self.op_s,
-            forward_flops=self.forward_flops * share if self.forward_flops else self.forward_flops,
-            message_s=self.message_s,
-            save_s=self.save_s,
+        return replace(
+            self,
+            flops=self.flops and self.flops * share,
+            op_s=self.op_s and self.op_s / share,
+            forward_flops=self.forward_flops and self.forward_flops * share,
         )
 
 

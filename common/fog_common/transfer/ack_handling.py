@@ -74,11 +74,9 @@ def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) 
         _resend_lost(outbox, connection, connection.acked_serial)
         connection.acked_serial = 0
     outbox.fit_chunks_to_link(connection)
-    broadcast_ids = {
-        message.broadcast.id: None for message in connection.messages.values() if message.broadcast is not None
-    }
-    for broadcast_id in broadcast_ids:
-        outbox.ready_broadcasts[broadcast_id] = outbox.broadcasts[broadcast_id]
+    for message in connection.messages.values():
+        if message.broadcast is not None:
+            outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[message.broadcast.id]
 
 
 def _answers_offer(ack: Ack, flow: BlobFlow) -> bool:
@@ -107,14 +105,13 @@ def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow
     for state in ack.blobs:
         flow = connection.flows_by_number.get(state.number)
         if flow is not None:
-            full_mask = flow.blob.full_mask
-            if state.contiguous_chunks > flow.blob.chunk_count or len(state.bitmap) > flow.blob.chunk_count // 8 + 1:
-                raise WireError(f"{connection.to.node} has {state.contiguous_chunks} chunks of {flow.blob.chunk_count}")
-            mask = full_mask if state.status == frames.DONE else mask_of(state.contiguous_chunks, state.bitmap)
-            if mask & ~full_mask:
+            blob = flow.blob
+            if state.contiguous_chunks > blob.chunk_count or len(state.bitmap) > blob.chunk_count // 8 + 1:
+                raise WireError(f"{connection.peer} has {state.contiguous_chunks} chunks of {blob.chunk_count}")
+            mask = blob.full_mask if state.status == frames.DONE else mask_of(state.contiguous_chunks, state.bitmap)
+            if mask & ~blob.full_mask:
                 raise WireError(
-                    f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob "
-                    f"{flow.blob.digest[:12]}"
+                    f"{connection.peer} has chunks behind the {blob.chunk_count} of blob {blob.digest[:12]}"
                 )
             if state.status == frames.TRUNCATED:  # the bitmap did not fit in full, so earlier reports still count
                 mask |= flow.received_mask
@@ -174,10 +171,10 @@ def _apply_message_state(
     connection = message.connection
     match state.status:
         case frames.DONE:
-            outbox.outputs.append(MessageAcked(message.key, connection.to.node))
+            outbox.outputs.append(MessageAcked(message.key, connection.peer))
             outbox.forget(message, delivered=True)
         case frames.REFUSED if state.reason != STALE_VIEW:
-            outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
+            outbox.outputs.append(MessageRefused(message.key, connection.peer, state.reason))
             outbox.forget(message)
         case frames.REFUSED if state.view < outbox.view:
             has_newer_offer = message.id in connection.unanswered_offers and message.offered_view > state.view
@@ -189,7 +186,7 @@ def _apply_message_state(
             if message.refused_view != state.view:
                 message.refused_view = state.view
                 message.probe_at = math.inf
-                outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
+                outbox.outputs.append(MessageRefused(message.key, connection.peer, state.reason))
         case frames.KNOWN:  # the offer has arrived, but the message is not accepted yet
             connection.unanswered_offers.pop(message.id, None)
             if not message.offer_received:

@@ -11,7 +11,7 @@ frame that many peers lack is broadcast again, and any other is sent only to the
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
@@ -130,7 +130,7 @@ class BroadcastPass:
             flow.connection.schedule(flow)
 
     def on_loss(self) -> None:
-        self.broadcast.record_loss()
+        self.broadcast.has_losses = True
 
     def on_report(self, flow: BlobFlow, lost_below: int) -> None:
         """Record the losses shown by an Ack that came before all chunks were sent.
@@ -143,10 +143,8 @@ class BroadcastPass:
 
     def next_chunk(self, window: int) -> int | None:
         """Return the index of the chunk to broadcast now, or None if none may be sent."""
-        if self.all_sent and not self.repair_queue:
-            return None
         if self.all_sent:
-            return self._next_repair_chunk(window)
+            return self._next_repair_chunk(window) if self.repair_queue else None
         if not self._pacer.allows(self.flows, self._lag, window):
             return None
         index = self.next_index
@@ -157,7 +155,7 @@ class BroadcastPass:
                 for unacked_index in set_bits(self.blob.full_mask & ~(flow.received_mask | flow.lost_mask)):
                     flow.record_sent(unacked_index)
             if any(flow.lost_mask for flow in self.flows.values()):
-                self.broadcast.record_loss()
+                self.broadcast.has_losses = True
         return index
 
     def recheck(self, peers: Collection[str]) -> None:
@@ -199,10 +197,7 @@ class BroadcastPass:
 
         A chunk that at least `threshold` peers lack is broadcast again. The others are sent by unicast.
         """
-        lacking_peers_by_index: dict[int, int] = {}
-        for flow in self.flows.values():
-            for index in set_bits(flow.lost_mask):
-                lacking_peers_by_index[index] = lacking_peers_by_index.get(index, 0) + 1
+        lacking_peers_by_index = Counter(index for flow in self.flows.values() for index in set_bits(flow.lost_mask))
         rebroadcast_mask = 0
         for index, count in sorted(lacking_peers_by_index.items()):
             if count >= threshold:
@@ -276,17 +271,14 @@ class OutgoingBroadcast:
         self.has_overflow = False
         """Whether the last blob holds the parts of the message that did not fit into the offer."""
         self.has_losses = False
+        """Whether a loss has been reported, so that the sender soon calls `plan_repairs`."""
         self.repair_at: float | None = None
         """The time at which the sender will call `plan_repairs`."""
         self._pacer = QuorumPacer()
 
-    def record_loss(self) -> None:
-        """Record a reported loss, so that the sender soon calls `plan_repairs`."""
-        self.has_losses = True
-
     def record_missing_offer(self, peer: str) -> None:
         self.peers_missing_offer[peer] = None
-        self.record_loss()
+        self.has_losses = True
 
     @property
     def rebroadcast_threshold(self) -> int:

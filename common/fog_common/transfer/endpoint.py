@@ -40,6 +40,7 @@ from fog_common.transfer.messages import (
     TransferProgress,
 )
 from fog_common.transfer.outbox import no_lag
+from fog_common.transfer.outgoing import BlobFlow
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
 from fog_common.transfer.unknown_senders import UnknownSenderBuffer
@@ -106,14 +107,10 @@ class UnopenedFrames:
 
     def problems(self, now: float) -> dict[str, str]:
         """Return a sentence for the user about each node whose frames keep failing."""
-        persistent = {
-            node: reason
-            for node, (first_at, last_at, reason) in self._failing.items()
-            if first_at + REPORT_FAILURES_AFTER_S <= last_at and now <= last_at + FORGET_FAILURES_AFTER_S
-        }
         return {
-            node: f"cannot open the frames of {node}: {UNSEAL_FAILURE_TEXTS[persistent[node]]}"
-            for node in sorted(persistent)
+            node: f"cannot open the frames of {node}: {UNSEAL_FAILURE_TEXTS[reason]}"
+            for node, (first_at, last_at, reason) in sorted(self._failing.items())
+            if first_at + REPORT_FAILURES_AFTER_S <= last_at and now <= last_at + FORGET_FAILURES_AFTER_S
         }
 
 
@@ -217,6 +214,7 @@ class Endpoint:
         self.rejected_by_node: dict[str, int] = {}
         """The number of dropped frames for each of the first MAX_COUNTED_NODES senders, without BENIGN_DROP_REASONS."""
         self._sender = Sender(incarnation, blobs, limits, self.counters, self._route_to)
+        self._outbox = self._sender.outbox
         self._receiver = Receiver(
             incarnation, blobs, limits, self.counters, self._reject, self._route_to, self._address, space, self._purpose
         )
@@ -241,7 +239,7 @@ class Endpoint:
                 nothing for it. It is called with an empty string for a broadcast.
         """
         self._now = now
-        self._sender.outbox.lag_of = lag_of
+        self._outbox.lag_of = lag_of
         self._sender.set_header(view, root_safe_label, rollbacks)
 
     def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float = 0.0) -> None:
@@ -288,14 +286,14 @@ class Endpoint:
 
     def peer_returned(self, node: str) -> None:
         """Record that a node has been away. From now on it is asked what it has before a blob is sent to it."""
-        self._sender.outbox.peer_info(node).has_returned = True
+        self._outbox.peer_info(node).has_returned = True
 
     def reset_peer(self, node: str, permanently: bool) -> None:
         """Drop all messages to and from a peer. With `permanently`, also forget its sequence numbers and statistics."""
         self._sender.forget_peer(node)
         self._receiver.forget(node)
         if permanently:
-            self._sender.outbox.drop_stream(node)
+            self._outbox.drop_stream(node)
             self.rejected_by_node.pop(node, None)
 
     def set_limits(self, limits: TransferLimits) -> None:
@@ -304,17 +302,17 @@ class Endpoint:
         The limits must be derived from `self.limits`. Outgoing blobs are cut into smaller chunks if necessary.
         """
         self.limits = self._receiver.limits = limits
-        self._sender.outbox.set_limits(limits)
+        self._outbox.set_limits(limits)
 
     def set_link(self, rates: LinkRates) -> None:
         """Fit frames and windows to this node's link. Senders learn its downlink rate from the next Ack."""
-        self._sender.outbox.up_bytes_per_s = rates.up
+        self._outbox.up_bytes_per_s = rates.up
         self._receiver.acks.down_bytes_per_s = rates.down
 
     @property
     def link_is_slow(self) -> bool:
         """Whether this node's own link is slow in either direction. A rate of 0 means fast or unknown."""
-        return bool(self._sender.outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
+        return bool(self._outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
 
     def transfers(self) -> list[TransferProgress]:
         """Return the progress for each peer and direction.
@@ -322,7 +320,7 @@ class Endpoint:
         It covers chunked blobs, and long offers that keep getting lost.
         """
         outgoing = []
-        for connection in self._sender.outbox.connections.values():
+        for connection in self._outbox.connections.values():
             chunked_bytes = sum(flow.blob.size for flow in connection.flows.values())
             done_bytes = chunked_bytes - sum(flow.bytes_left for flow in connection.flows.values())
             lost_frame_sizes = [
@@ -337,24 +335,22 @@ class Endpoint:
 
     def is_pending(self, key: Hashable) -> bool:
         """Whether some receiver has yet to accept or refuse a message with this key."""
-        return key in self._sender.outbox.messages_by_key
+        return key in self._outbox.messages_by_key
 
     def unacked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Return how many bytes of these blobs are still to be acknowledged by the node."""
-        connection = self._sender.outbox.connections.get(node)
-        if connection is None:
-            return 0
-        return sum(flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        return sum(flow.bytes_left for flow in self._flows(node, digests))
 
     def acked_bytes(self, node: str, digests: Collection[str]) -> int:
         """Return how many bytes the node has acknowledged of these blobs.
 
         Only blobs that are still being sent to it count.
         """
-        connection = self._sender.outbox.connections.get(node)
-        if connection is None:
-            return 0
-        return sum(flow.blob.size - flow.bytes_left for digest, flow in connection.flows.items() if digest in digests)
+        return sum(flow.blob.size - flow.bytes_left for flow in self._flows(node, digests))
+
+    def _flows(self, node: str, digests: Collection[str]) -> list[BlobFlow]:
+        connection = self._outbox.connections.get(node)
+        return [flow for digest, flow in connection.flows.items() if digest in digests] if connection else []
 
     def received_bytes(self, node: str) -> int:
         """Return the bytes of the chunks that have come from the node's current process."""
@@ -362,12 +358,11 @@ class Endpoint:
 
     def digests(self) -> set[str]:
         """Return the digests of the blobs of unfinished messages. The host should keep these in the blob table."""
-        return set(self._sender.outbox.blobs) | self._receiver.digests()
+        return set(self._outbox.blobs) | self._receiver.digests()
 
     def take_freed(self) -> bool:
         """Whether a large blob has left `digests` since the last call, because it has arrived or is obsolete."""
-        outbox = self._sender.outbox
-        freed, outbox.freed_large_blob = outbox.freed_large_blob, False
+        freed, self._outbox.freed_large_blob = self._outbox.freed_large_blob, False
         return freed
 
     # -- the bus ---------------------------------------------------------------------------
@@ -392,7 +387,7 @@ class Endpoint:
         self._online = False
         self._sender.disconnected()
 
-    def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str | None:
+    def on_frame(self, now: float, route: Route, payload: Payload) -> str | None:
         """Handle any payload from the bus. This never raises.
 
         Returns:
@@ -410,7 +405,7 @@ class Endpoint:
                 for route, payload in self._unknown_senders.take(node):
                     self._receive_or_reject(now, route, payload, None)
                 self._receiver.ack_now(node)
-        self._unknown_senders.drop_up_to_view(self._sender.outbox.view)
+        self._unknown_senders.drop_up_to_view(self._outbox.view)
         for route, payload in self._unopened.take():
             self._receive_or_reject(now, route, payload, self._sealer)
 
@@ -436,7 +431,7 @@ class Endpoint:
             # slow link, that round trip costs less than the blob.
             for blob in message.content.blobs:
                 if frames.is_hash(blob.digest):
-                    self._sender.outbox.peer_info(message.node).remember_blob(blob.digest)
+                    self._outbox.peer_info(message.node).remember_blob(blob.digest)
 
     def refuse(self, message: ReceivedMessage, reason: str, keep_blobs: bool = False) -> None:
         """Refuse a message that has arrived. The sender gets the reason, and it will not arrive again in the same view.
@@ -484,29 +479,23 @@ class Endpoint:
             self._sender.send_frames(self._now)
         outputs = self._receiver.outputs
         self._receiver.outputs = []
-        if self._sender.outbox.outputs:
-            outputs += self._sender.outbox.outputs
-            self._sender.outbox.outputs = []
-        if self._sealer is not None and not self._sealer.has_key:
-            return [output for output in outputs if not isinstance(output, PublishFrame)]
+        if self._outbox.outputs:
+            outputs += self._outbox.outputs
+            self._outbox.outputs = []
         if self._sealer is not None:
+            if not self._sealer.has_key:
+                return [output for output in outputs if not isinstance(output, PublishFrame)]
             for index, output in enumerate(outputs):
                 if isinstance(output, PublishFrame):
-                    sealed_payload = self._sealer.seal(output.topic, output.payload, self._sender.outbox.view)
+                    sealed_payload = self._sealer.seal(output.topic, output.payload, self._outbox.view)
                     outputs[index] = replace(output, payload=sealed_payload)
         return outputs
 
     # -- internals -------------------------------------------------------------------------
 
-    def _receive_or_reject(
-        self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None
-    ) -> str | None:
+    def _receive_or_reject(self, now: float, route: Route, payload: Payload, sealer: Sealer | None) -> str | None:
         """Handle a frame as `on_frame` does. `sealer` is None if the frame has no seal or has already been opened."""
-        if (
-            route.plane == "cast"
-            and route.sender == self.me.node
-            and route.sender not in self._sender.outbox.connections
-        ):
+        if route.plane == "cast" and route.sender == self.me.node and route.sender not in self._outbox.connections:
             return None  # the broker has returned our own broadcast ("cast")
         try:
             frame = payload if sealer is None else self._unseal(now, route, payload, sealer)
@@ -522,7 +511,7 @@ class Endpoint:
         self._reject(route.sender, reason)
         return reason
 
-    def _unseal(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer) -> bytes | None:
+    def _unseal(self, now: float, route: Route, payload: Payload, sealer: Sealer) -> bytes | None:
         """Return the decrypted frame, or None if it now waits for its key. Raises WireError if it must be dropped."""
         try:
             frame = sealer.open(now, route, payload)
@@ -532,7 +521,7 @@ class Endpoint:
             if is_known_sender and topics.SESSION_SEPARATOR not in route.sender:
                 self._unopened.record_failure(now, route.sender, error.reason)
             key_may_follow = error.reason == UNKNOWN_KEY and (
-                is_known_sender or view_from_header(payload) > self._sender.outbox.view
+                is_known_sender or view_from_header(payload) > self._outbox.view
             )
             if key_may_follow and self._unopened.keep(now, route, payload, self.limits.unknown_sender_bytes):
                 return None
@@ -540,7 +529,7 @@ class Endpoint:
         self._unopened.record_success(route.sender)
         return frame
 
-    def _dispatch_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> None:
+    def _dispatch_frame(self, now: float, route: Route, payload: Payload) -> None:
         """Pass a frame to the sender or the receiver. Raises WireError if it must be dropped."""
         node = route.sender
         if len(payload) > 0 and payload[0] == frames.CHUNK_MAGIC:
@@ -569,9 +558,9 @@ class Endpoint:
     def _purpose(self, node: str, offer: Offer) -> BlobPurpose:
         return self.purpose_of(node, offer)
 
-    def _buffer_unknown_sender(self, route: topics.Route, payload: frames.Payload, view: int | None) -> None:
+    def _buffer_unknown_sender(self, route: Route, payload: Payload, view: int | None) -> None:
         """Keep a frame whose sender may be in a newer job table, or raise WireError. `view` is None for a chunk."""
-        newer_table_may_come = view is None or view > self._sender.outbox.view
+        newer_table_may_come = view is None or view > self._outbox.view
         if newer_table_may_come and self._unknown_senders.keep(route, payload, view, self.limits.unknown_sender_bytes):
             return
         raise WireError(f"{route.sender} may send nothing here", "stranger")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final
 
 from fog_common.buffers import is_large
@@ -101,15 +101,12 @@ class Outbox:
 
     def connection_to(self, to: Address) -> PeerConnection:
         connection = self.connections.get(to.node)
-        if connection is None or connection.to != to:
-            existing = connection
+        if connection is None:
             connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
-            if existing is not None:  # the peer moved to another site: the next frames go there
-                existing.to = connection.to
-                existing.topic = connection.topic
-                existing.plane = connection.plane
-                return existing
             self.connections[to.node] = connection
+        elif connection.to != to:  # the peer moved to another site: the next frames go there
+            connection.topic, connection.plane = self._route_to(to)
+            connection.to = to
         return connection
 
     def peer_info(self, node: str) -> PeerInfo:
@@ -131,13 +128,14 @@ class Outbox:
 
         Raises FogError if a blob is missing from the blob table, and TooLarge if the message exceeds a limit.
         """
-        if len(content.body) > self.limits.max_body_bytes:
-            raise TooLarge(len(content.body), self.limits.max_body_bytes, "message body")
+        limits = self.limits
+        if len(content.body) > limits.max_body_bytes:
+            raise TooLarge(len(content.body), limits.max_body_bytes, "message body")
         if len(content.blobs) > frames.MAX_BLOBS:
             raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}
         max_blob_bytes = min(
-            self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEADER_BYTES)
+            limits.max_blob_bytes, frames.MAX_CHUNKS * (limits.chunk_bytes - frames.CHUNK_HEADER_BYTES)
         )
         for meta in content.blobs:
             if meta.size > max_blob_bytes:
@@ -273,15 +271,13 @@ class Outbox:
         if flow.broadcast_pass is not None and not flow.received_mask:  # the mask has a bit for each received chunk
             flow.mark_nothing_received()
             return
-        if flow.broadcast_pass is not None:
-            flow.broadcast_pass.leave(flow)
+        flow.leave_broadcast()
         flow.restart(ask_first=True)
 
     def restart_connection(self, connection: PeerConnection) -> None:
         """Send all messages and blobs of a connection again, because the peer has restarted."""
         for flow in connection.flows.values():
-            if flow.broadcast_pass is not None:
-                flow.broadcast_pass.leave(flow)
+            flow.leave_broadcast()
             flow.restart(ask_first=False)
         connection.peer_info.known_blobs.clear()
         connection.unanswered_offers.clear()
@@ -324,9 +320,13 @@ class Outbox:
 
     # -- changing chunk sizes --------------------------------------------------------------
 
+    def rate_to(self, connection: PeerConnection) -> int:
+        """Return the slower of this node's uplink and the peer's downlink, or 0 if both are fast."""
+        return slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+
     def fit_chunks_to_link(self, connection: PeerConnection) -> None:
         """Rechunk the connection's blobs if their chunk size is far from the one that suits its link."""
-        bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+        bytes_per_s = self.rate_to(connection)
         for flow in list(connection.flows.values()):
             blob = flow.blob
             fitting_bytes = frame_bytes(bytes_per_s, self.limits.chunk_bytes, blob.size)
@@ -357,26 +357,22 @@ class Outbox:
 
     def _is_last_receiver(self, flow: BlobFlow) -> bool:
         """Whether no other peer, which may need the small chunks, is still receiving the blob."""
-        others = (
-            connection.flows.get(flow.blob.digest)
-            for connection in self.connections.values()
-            if connection is not flow.connection
-        )
-        return all(other is None or other.done for other in others)
+        return all(other.done for other in self._flows_of(flow.blob) if other.connection is not flow.connection)
+
+    def _flows_of(self, blob: OutgoingBlob) -> Iterator[BlobFlow]:
+        return filter(None, (connection.flows.get(blob.digest) for connection in self.connections.values()))
 
     def _has_faster_receivers(self, flow: BlobFlow) -> bool:
         """Whether the blob is on its way to peers for which the current chunk size is fine.
 
         They will finish soon, and should not each be sent small chunks.
         """
-        for connection in self.connections.values():
-            other = connection.flows.get(flow.blob.digest)
+        for other in self._flows_of(flow.blob):
             # Skip a peer that has yet to answer a probe, or that has no chunks in flight (`outstanding`) and is in no
             # broadcast.
-            if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
+            if other.done or other.connection.probing or not (other.outstanding or other.broadcast_pass):
                 continue
-            bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
-            fitting_bytes = frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.blob.size)
+            fitting_bytes = frame_bytes(self.rate_to(other.connection), self.limits.chunk_bytes, flow.blob.size)
             if flow.blob.chunk_bytes <= RECHUNK_FACTOR * fitting_bytes:
                 return True
         return False
@@ -390,21 +386,16 @@ class Outbox:
         shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):
             return False
-        bytes_per_s = slower_rate(self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s)
-        return flow.blob.chunk_bytes <= WINDOW_S * bytes_per_s
+        return flow.blob.chunk_bytes <= WINDOW_S * self.rate_to(flow.connection)
 
     def _rechunk(self, blob: OutgoingBlob, chunk_bytes: int) -> None:
         """Change a blob's chunk size for all its receivers, and offer their messages again.
 
         The chunks that are in flight arrive before the new offers.
         """
-        flows_and_done = []
-        for connection in self.connections.values():
-            if (flow := connection.flows.get(blob.digest)) is not None:
-                flows_and_done.append((flow, flow.done))
+        flows_and_done = [(flow, flow.done) for flow in self._flows_of(blob)]
         for flow, _ in flows_and_done:
-            if flow.broadcast_pass is not None:
-                flow.broadcast_pass.leave(flow)
+            flow.leave_broadcast()
             del flow.connection.flows_by_number[blob.number]
         for broadcast in self.broadcasts.values():
             broadcast.passes = [
@@ -448,23 +439,21 @@ class Outbox:
             connection.flows_by_number = {flow.blob.number: flow for flow in connection.flows.values()}
             for flow in connection.flows.values():
                 flow.restart(ask_first=True)
-        unicasts = [
-            message
+        groups = [
+            [message]
             for connection in self.connections.values()
             for message in connection.messages.values()
             if message.broadcast is None
         ]
-        groups = [[message] for message in unicasts]
         groups += [list(broadcast.members.values()) for broadcast in self.broadcasts.values()]
         for group in groups:
             self._refit(group)
 
     def _refit(self, group: list[OutgoingMessage]) -> None:
         """Repack one message for smaller limits. `group` holds its `OutgoingMessage` for each receiver."""
-        content = group[0].content
-        old_blobs = group[0].blobs
-        blobs = group[0].blobs
-        has_overflow = group[0].has_overflow
+        first = group[0]
+        content, has_overflow = first.content, first.has_overflow
+        blobs = old_blobs = first.blobs
         new_overflow: tuple[OutgoingBlob, ...] = ()
         overflow_digests = self._overflow_digests(content)
         # A new overflow is needed if the message had none, or if more of its blobs must move into it.
@@ -478,7 +467,7 @@ class Outbox:
             named_blobs = old_blobs[:-1] if has_overflow else old_blobs
             blobs = tuple(blob for blob in named_blobs if blob.digest not in overflow_digests) + new_overflow
             has_overflow = True
-        inline = group[0].inline and self.fits_inline(content, blobs, has_overflow)
+        inline = first.inline and self.fits_inline(content, blobs, has_overflow)
         for message in group:
             blobs_needing_flows = blobs if message.inline and not inline else new_overflow
             message.blobs = blobs

@@ -258,6 +258,10 @@ class BlobFlow:
             kept_chunks = contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes
             self.received_mask = (1 << kept_chunks) - 1
 
+    def leave_broadcast(self) -> None:
+        if self.broadcast_pass is not None:
+            self.broadcast_pass.leave(self)
+
     def mark_nothing_received(self) -> None:
         """Record that the peer has nothing of a blob that is being broadcast."""
         assert self.broadcast_pass is not None
@@ -514,8 +518,7 @@ class PeerConnection:
         return flow
 
     def drop_flow(self, flow: BlobFlow) -> None:
-        if flow.broadcast_pass is not None:
-            flow.broadcast_pass.leave(flow)
+        flow.leave_broadcast()
         if flow.received_mask or flow.next_index or flow.ask_first:
             self.peer_info.remember_blob(flow.blob.digest)
         flow.restart(ask_first=True)

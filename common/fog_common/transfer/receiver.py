@@ -77,6 +77,10 @@ class AckScheduler:
     def mark_changed(self, source: IncomingPeer) -> None:
         self.changed_peers[source.address.node] = source
 
+    def make_due(self, source: IncomingPeer) -> None:
+        source.ack_due = True
+        self.changed_peers[source.address.node] = source
+
     def delay(self, source: IncomingPeer, deadline: float) -> None:
         """Let the peer's Ack wait for half a window of frames, but no longer than until `deadline`."""
         source.ack_due = source.window_half_full
@@ -90,8 +94,7 @@ class AckScheduler:
     def on_timer(self, now: float) -> None:
         if now >= self.delayed_until:
             for source in self._delayed.values():
-                source.ack_due = True
-                self.mark_changed(source)
+                self.make_due(source)
             self._delayed = {}
             self.delayed_until = math.inf
 
@@ -264,8 +267,7 @@ class Receiver:
     def ack_now(self, node: str) -> None:
         """Make an Ack to the node due at once."""
         if (source := self._sources.get(node)) is not None:
-            source.ack_due = True
-            self.acks.mark_changed(source)
+            self.acks.make_due(source)
 
     def received_bytes(self, node: str) -> int:
         source = self._sources.get(node)
@@ -287,12 +289,10 @@ class Receiver:
         transfers = []
         for node, source in self._sources.items():
             if source.assemblies:
-                pending_messages = [
-                    pending for stream_state in source.streams.values() for pending in stream_state.pending.values()
-                ]
                 complete_sizes = {
                     digest: len(blob)
-                    for pending in pending_messages
+                    for stream_state in source.streams.values()
+                    for pending in stream_state.pending.values()
                     for digest, blob in pending.chunked_blobs().items()
                 }
                 complete_bytes = sum(complete_sizes.values())
@@ -436,54 +436,43 @@ class Receiver:
         source.changed_messages.update(dict.fromkeys(probe.messages))
         source.changed_blobs.update(dict.fromkeys(probe.blobs))
         source.last_probe = max(source.last_probe, probe.number)
-        source.ack_due = True
-        self.acks.mark_changed(source)
+        self.acks.make_due(source)
 
     # -- the host --------------------------------------------------------------------------
 
     def accept(self, message: ReceivedMessage, deadline: float | None = None) -> None:
         """Accept a parked message. If `deadline` is given, the Ack may wait until then."""
-        if (parked := self._find_parked(message)) is not None:
-            source, stream_state = parked
-            _, _, seq = message.id
-            stream_state.accepted.add(seq)
-            self._ack_decision(source, stream_state, message)
+        if (parked := self._unpark(message)) is not None:
+            source, stream, seq, _ = parked
+            source.streams[stream].accepted.add(seq)
             if deadline is not None:
                 self.acks.delay(source, deadline)
 
     def refuse(self, message: ReceivedMessage, reason: str, keep_blobs: bool) -> None:
-        if (parked := self._find_parked(message)) is not None:
-            source, stream_state = parked
-            _, _, seq = message.id
+        if (parked := self._unpark(message)) is not None:
+            source, stream, seq, blobs = parked
             if keep_blobs:
-                for digest, content in stream_state.parked_blobs[seq].items():
+                for digest, content in blobs.items():
                     source.resumable_blobs.keep(digest, content)
-            stream_state.refused[seq] = Refusal(message.view, printable(reason, MAX_REASON_LENGTH))
-            self._ack_decision(source, stream_state, message)
+            source.streams[stream].refused[seq] = Refusal(message.view, printable(reason, MAX_REASON_LENGTH))
 
     def postpone(self, message: ReceivedMessage) -> None:
-        if (parked := self._find_parked(message)) is not None:
-            source, stream_state = parked
-            _, stream, seq = message.id
+        if (parked := self._unpark(message)) is not None:
+            source, stream, seq, _ = parked
             source.busy_messages[stream, seq] = None
-            self._ack_decision(source, stream_state, message)
 
-    def _find_parked(self, message: ReceivedMessage) -> tuple[IncomingPeer, StreamState] | None:
+    def _unpark(self, message: ReceivedMessage) -> tuple[IncomingPeer, str, int, dict[str, memoryview]] | None:
+        """Make the Ack of a parked message due, and return its source, its id and its chunked blobs."""
         source = self._sources.get(message.node)
         if source is None or source.incarnation != message.incarnation:
             return None
         _, stream, seq = message.id
         stream_state = source.streams.get(stream)
-        if stream_state is None or seq not in stream_state.parked:
+        if stream_state is None or stream_state.parked.pop(seq, None) is None:
             return None
-        return source, stream_state
-
-    def _ack_decision(self, source: IncomingPeer, stream_state: StreamState, message: ReceivedMessage) -> None:
-        _, stream, seq = message.id
-        del stream_state.parked[seq], stream_state.parked_blobs[seq]
         source.changed_messages[stream, seq] = None
-        source.ack_due = True
-        self.acks.mark_changed(source)
+        self.acks.make_due(source)
+        return source, stream, seq, stream_state.parked_blobs.pop(seq)
 
     # -- time and output -------------------------------------------------------------------
 
@@ -535,15 +524,11 @@ class Receiver:
 
     def digests(self) -> set[str]:
         """Return the digests of the blobs that have been received for pending messages."""
-        stream_states = [
-            stream_state
+        return {
+            digest
             for source in self._sources.values()
             for stream_state in source.streams.values()
             if stream_state.pending
-        ]
-        return {
-            digest
-            for stream_state in stream_states
             for pending in stream_state.pending.values()
             for digest in pending.received_blobs
         }
@@ -672,8 +657,7 @@ class Receiver:
         for other in peers:
             assembly = other.by_digest.get(digest)
             if assembly is not None and assembly.size == len(content):
-                other.ack_due = True
-                self.acks.mark_changed(other)
+                self.acks.make_due(other)
                 self._complete_assembly(other, assembly, content)
 
     def _complete_assembly(self, source: IncomingPeer, assembly: BlobAssembly, content: memoryview) -> None:

@@ -18,7 +18,7 @@ from fog_common.errors import WireError
 from fog_common.transfer import ack_handling, frames
 from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.broadcast import LOSS_GATHER_FRACTION, BroadcastPass, OutgoingBroadcast
-from fog_common.transfer.frame_sizes import WINDOW_S, slower_rate, window_frames
+from fog_common.transfer.frame_sizes import WINDOW_S, window_frames
 from fog_common.transfer.frames import CHUNK_HEADER_BYTES, MAX_STATES, Ack, ManifestEntry, Offer, StateProbe
 from fog_common.transfer.messages import Address, MessageContent, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
@@ -74,15 +74,16 @@ class Sender:
         seconds, because another node may deliver them first. A blob whose digest is no hash is sent only once, so no
         other node has it.
         """
-        blobs, has_overflow = self.outbox.pack(content)
-        connection = self.outbox.connection_to(to)
+        outbox = self.outbox
+        blobs, has_overflow = outbox.pack(content)
+        connection = outbox.connection_to(to)
         message_id = ("", connection.stream.next_seq())
         message = OutgoingMessage(connection, connection.stream, message_id, key, content, blobs)
         message.has_overflow = has_overflow
-        message.inline = defer_s <= 0.0 and self.outbox.fits_inline(
+        message.inline = defer_s <= 0.0 and outbox.fits_inline(
             content, blobs, has_overflow, connection.peer_info.down_bytes_per_s
         )
-        self.outbox.add(message)
+        outbox.add(message)
         # A flow's `ref_count` is the number of messages that need it, so 1 means that it is new.
         for flow in message.flows:
             if defer_s <= 0.0:
@@ -93,11 +94,11 @@ class Sender:
                 # A blob that an earlier message is already sending is not held back.
                 flow.defer(now, defer_s)
         connection.pending_offers[message.id] = message
-        self.outbox.ready_connections[connection.peer] = connection
+        outbox.ready_connections[connection.peer] = connection
 
     def _should_ask_first(self, connection: PeerConnection, blob: OutgoingBlob) -> bool:
         """Whether it is worth a round trip to learn if the peer has the blob from a broadcast or another node."""
-        bytes_per_s = slower_rate(self.outbox.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+        bytes_per_s = self.outbox.rate_to(connection)
         # Ask if the peer has been away, or if the link needs more than `WINDOW_S` seconds for the blob.
         return frames.is_hash(blob.digest) and (
             connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size
@@ -271,8 +272,9 @@ class Sender:
                 outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[message.broadcast.id]
 
     def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
+        limits = self.outbox.limits
         flows = {flow.blob.number: flow for message in messages for flow in message.flows}
-        blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // _PROBE_BYTES_PER_BLOB)]
+        blob_numbers = tuple(flows)[: min(MAX_STATES, limits.chunk_bytes // _PROBE_BYTES_PER_BLOB)]
         # Note how far each broadcast has got, so that the answer does not make unsent chunks count as lost.
         connection.probe_positions = {
             number: flow.broadcast_pass.next_index
@@ -282,7 +284,6 @@ class Sender:
         # The lowest outstanding sequence number of each stream, by the stream's name.
         bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
         message_ids = tuple(message.id for message in messages)
-        limits = self.outbox.limits
         probe = StateProbe(
             self._incarnation,
             self.outbox.view,
@@ -368,20 +369,14 @@ class Sender:
         return True
 
     def _send_broadcast_chunk(self, broadcast_pass: BroadcastPass) -> bool:
-        limits = self.outbox.limits
-        window = window_frames(self.outbox.up_bytes_per_s, broadcast_pass.blob.chunk_bytes, limits.window_chunks)
+        limits, blob, broadcast = self.outbox.limits, broadcast_pass.blob, broadcast_pass.broadcast
+        window = window_frames(self.outbox.up_bytes_per_s, blob.chunk_bytes, limits.window_chunks)
         index = broadcast_pass.next_chunk(window)
         if index is None:
             return False
-        frame = broadcast_pass.blob.frame(index, limits, self._incarnation, window)
+        frame = blob.frame(index, limits, self._incarnation, window)
         self.outbox.outputs.append(
-            PublishFrame(
-                broadcast_pass.broadcast.topic,
-                frame,
-                "cast",
-                broadcast_pass.broadcast.use,
-                len(frame) - CHUNK_HEADER_BYTES,
-            )
+            PublishFrame(broadcast.topic, frame, "cast", broadcast.use, len(frame) - CHUNK_HEADER_BYTES)
         )
         return True
 
@@ -408,16 +403,8 @@ class Sender:
         del connection.pending_offers[message.id]
         self.outbox.fit_inline(message)
         self._record_offer(now, message)
-        ask_first = any(flow.ask_first for flow in message.flows)
         frame = self._encode_offer(
-            message.content,
-            message.id,
-            message.stream.base,
-            message.blobs,
-            message.inline,
-            message.has_overflow,
-            ask_first,
-            connection.to.node,
+            message, message.content, any(flow.ask_first for flow in message.flows), connection.peer
         )
         self.outbox.outputs.append(
             PublishFrame(connection.topic, frame, connection.plane, message.content.use, _inline_tensor_bytes(message))
@@ -447,54 +434,35 @@ class Sender:
                 self.outbox.ready_connections[message.connection.peer] = message.connection
         first_message = next(iter(broadcast.members.values()))
         ask_first = any(flow.ask_first for message in broadcast.members.values() for flow in message.flows)
-        frame = self._encode_offer(
-            first_message.content,
-            broadcast.id,
-            broadcast.stream.base,
-            broadcast.blobs,
-            broadcast.inline,
-            broadcast.has_overflow,
-            ask_first,
-        )
+        frame = self._encode_offer(broadcast, first_message.content, ask_first)
         self.outbox.outputs.append(
             PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first_message))
         )
 
     def _encode_offer(
-        self,
-        content: MessageContent,
-        message_id: tuple[str, int],
-        base: int,
-        blobs: tuple[OutgoingBlob, ...],
-        inline: bool,
-        has_overflow: bool,
-        ask_first: bool,
-        node: str = "",
+        self, message: OutgoingMessage | OutgoingBroadcast, content: MessageContent, ask_first: bool, node: str = ""
     ) -> bytearray:
-        """Encode an offer for `node`, or for a broadcast if that is empty.
-
-        `base` is the lowest sequence number that is still outstanding in the message's stream. `has_overflow` says that
-        the body did not fit into the offer, and travels as an extra blob.
-        """
+        """Encode an offer for `node`, or for a broadcast if that is empty."""
         outbox = self.outbox
-        stream_name, seq = message_id
-        inline_flags = [inline or not blob.size for blob in blobs]
+        stream_name, seq = message.id
+        blobs = message.blobs
+        inline_flags = [message.inline or not blob.size for blob in blobs]
         offer = Offer(
             incarnation=self._incarnation,
             view=outbox.view,
             root_safe_label=outbox.root_safe_label,
             stream=stream_name,
             seq=seq,
-            base=base,
+            base=message.stream.base,
             sender=content.sender,
             to=content.to,
-            body=b"" if has_overflow else content.body,
+            body=b"" if message.has_overflow else content.body,
             manifest=tuple(
                 ManifestEntry(blob.digest, blob.size) if is_inline else blob.manifest_entry()
                 for blob, is_inline in zip(blobs, inline_flags, strict=True)
             ),
             inline=tuple(blob.content for blob, is_inline in zip(blobs, inline_flags, strict=True) if is_inline),
-            has_overflow=has_overflow,
+            has_overflow=message.has_overflow,
             ask_first=ask_first,
             window=outbox.limits.window_chunks,
             rollbacks=outbox.rollbacks,

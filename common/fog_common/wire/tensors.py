@@ -181,8 +181,7 @@ def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str,
         start, stop = entry.data_offsets
         if start < 0 or stop < start or stop > data_bytes:
             raise WireError(f"tensor {name[:40]!r} lies at {start}..{stop} of {data_bytes} B", "offsets")
-        if size_bytes(entry.dtype, entry.shape) != stop - start:
-            size = size_bytes(entry.dtype, entry.shape)
+        if (size := size_bytes(entry.dtype, entry.shape)) != stop - start:
             raise WireError(
                 f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {stop - start} B",
                 "shape",

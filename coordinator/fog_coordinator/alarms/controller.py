@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Final
@@ -52,7 +53,7 @@ class AlarmController:
         self.records = AlarmRecords(rows(records.TABLE), effects)
         self.table = MachineTable(rows(machine_table.TABLE), effects)
         self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
-        self.states = MachineStates(self.table, self._nodes, fleet_state.job_table)
+        self.states = MachineStates(self.table, self._nodes, self._jobs)
         self.verdicts = Verdicts(self.records)
         self.watches = WatchTable(rows(watch_table.TABLE), effects)
         self.settings = NodeSettings(fleet_state, self.table, self.records, self.verdicts, self.watches)
@@ -119,15 +120,15 @@ class AlarmController:
             report = self.states.reports.get((watch.job, watch.node))
             is_behind = report is not None and report.has_more and condition.state in WATCHED_STATES
             by_machine.setdefault((watch.machine, watch.model), set()).add("unknown" if is_behind else condition.state)
-        ongoing = ((each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None)
+        ongoing = ((each.machine, each.model) for each in self.records.ongoing())
         time, earlier = self.unix_time(now), self._alarmed_at
         self._alarmed_at = {
             key: time if "alarm" in by_machine.get(key, ()) else earlier.get(key, time) for key in ongoing
         }
         self._raise_alarms(now, conditions, by_machine)
         self._end_alarms(now, by_machine, {watch.node for watch, each in conditions.items() if each.state == "unknown"})
-        self._announce(self.unix_time(now))
-        self._announce_ends(self.unix_time(now), by_machine)
+        self._announce(time)
+        self._announce_ends(time, by_machine)
         return conditions
 
     def ask_nodes(self, now: float, is_repetition: bool = False) -> None:
@@ -135,23 +136,21 @@ class AlarmController:
         self._next_ask_at = now + ASK_EVERY_S
         time = self.unix_time(now)
         due = {}
-        ongoing = {(each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None}
+        ongoing = {(each.machine, each.model) for each in self.records.ongoing()}
         # A restore loses the records of alarms that still stand, and the nodes repeat those when they are asked.
         unrecorded = {
             watch.node
             for watch, condition in self.conditions.items()
             if condition.state == "alarm" and (watch.machine, watch.model) not in ongoing
         }
-        placed = (entry.job for entry in self._jobs.placed)
-        sharing = ((job.id, name) for job in placed if job.serving for name in job.serving.machines.roles)
-        for job, name in dict.fromkeys((*self.table.watches, *sharing)):
+        for job, name in dict.fromkeys((*self.table.watches, *self._sharing_nodes())):
             node = self._nodes.get(name)
             if (
                 node
                 and node.online
                 and node.profile.reports_alarms
-                and job in node.workers
-                and (node.workers[job].sources or node.workers[job].role_states)
+                and (worker := node.workers.get(job))
+                and (worker.sources or worker.role_states)
             ):
                 report = self.states.fresh_report(now, job, node)
                 if report is None or name in unrecorded or not self.settings.are_applied(time, name, report.worker):
@@ -160,6 +159,11 @@ class AlarmController:
         for name, count in self._asked.items():
             if count & (count - 1) == 0:  # less and less often, since its link may be metered
                 self._send(due[name], AlarmReceipt(0, time))
+
+    def _sharing_nodes(self) -> Iterator[tuple[str, str]]:
+        """Yield each job with each node that has a role for its shared machines."""
+        placed = (entry.job for entry in self._jobs.placed)
+        return ((job.id, name) for job in placed if job.serving for name in job.serving.machines.roles)
 
     def _begin_periods(self, time: float, node: str, worker: WatchReport) -> None:
         """A machine of a watch begins to learn when the model first sees it."""
@@ -205,7 +209,7 @@ class AlarmController:
 
     def _suspicions(self, time: float, conditions: Mapping[Watch, Condition]) -> Iterator[tuple[AlarmRecord, float]]:
         """Yield the alarms that the present state calls for, each with the time that it must last first."""
-        unknown: dict[tuple[str, str, str], list[str]] = {}
+        unknown = defaultdict[tuple[str, str, str], list[str]](list)
         for watch, condition in conditions.items():
             node = self._nodes.get(watch.node)
             if condition.grace_s < inf:
@@ -215,11 +219,11 @@ class AlarmController:
                 alarm.model, alarm.reason = watch.model, condition.reason
                 yield alarm, condition.grace_s
             elif not self.states.is_connected:
-                unknown.setdefault((BROKER, "", ""), []).append(watch.machine)
-            elif node is not None and node.needs_upgrade:
-                unknown.setdefault((OUTDATED_NODES, "", ""), []).append(watch.machine)
-            elif node is not None and node.state == OFFLINE:
-                unknown.setdefault((watch.node, watch.node, watch.site), []).append(watch.machine)
+                unknown[BROKER, "", ""].append(watch.machine)
+            elif node and node.needs_upgrade:
+                unknown[OUTDATED_NODES, "", ""].append(watch.machine)
+            elif node and node.state == OFFLINE:
+                unknown[watch.node, watch.node, watch.site].append(watch.machine)
         for node in self._missed_nodes() if self.states.is_connected else ():
             unknown.setdefault((node.node, node.node, node.profile.site), [])
         for (subject, name, site), machines in unknown.items():
@@ -235,9 +239,7 @@ class AlarmController:
         """Return the offline nodes that have watched or stood by, wherever their machines are now."""
         names = {name for kind, name, _ in self._suspected_since if kind == "unreachable"}
         names.update(watch.node for watch in self.table.all_watches() if not self.table.is_forgotten(watch))
-        names.update(
-            name for entry in self._jobs.placed if entry.job.serving for name in entry.job.serving.machines.roles
-        )
+        names.update(name for _, name in self._sharing_nodes())
         nodes = filter(None, map(self._nodes.get, sorted(names)))
         return [node for node in nodes if node.state == OFFLINE and self._is_away(node)]
 
@@ -251,9 +253,7 @@ class AlarmController:
         self, now: float, conditions: Mapping[Watch, Condition], states: Mapping[tuple[str, str], set[str]]
     ) -> None:
         time = self.unix_time(now)
-        ongoing = {
-            (each.kind, each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None
-        }
+        ongoing = {(each.kind, each.machine, each.model) for each in self.records.ongoing()}
         earlier, self._suspected_since = self._suspected_since, {}
         for alarm, grace_s in self._suspicions(time, conditions):
             key = (alarm.kind, alarm.machine, alarm.model)
@@ -266,7 +266,7 @@ class AlarmController:
 
     def _end_alarms(self, now: float, states: Mapping[tuple[str, str], set[str]], unknown_nodes: set[str]) -> None:
         earlier, self._orphaned_since = self._orphaned_since, {}
-        for record in [record for record in self.records.recent.values() if record.ended_at is None]:
+        for record in self.records.ongoing():
             its_states = states.get((record.machine, record.model), set())
             if (record.kind, record.machine) == ("unreachable", OUTDATED_NODES):
                 nodes = filter(None, map(self._nodes.get, unknown_nodes))

@@ -198,11 +198,8 @@ class MachineStates:
         report, worker = self.reports.get((job, node.node)), node.workers.get(job)
         if report is None or worker is None or report.worker.incarnation != worker.incarnation:
             return None
-        return (
-            report
-            if now < report.at + (METERED_REPORT_EVERY_S if node.has_metered_link else REPORT_EVERY_S) + 60
-            else None
-        )
+        interval_s = METERED_REPORT_EVERY_S if node.has_metered_link else REPORT_EVERY_S
+        return report if now < report.at + interval_s + 60 else None
 
     def _wanted_nodes(self, job: Job) -> list[Node]:
         """Return the job's members, and the nodes that it wants but that cannot join, such as for lack of memory."""

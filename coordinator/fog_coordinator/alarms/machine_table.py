@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import Silence
 from fog_common.wire.serving.alarms import MachineId
@@ -40,7 +41,7 @@ class Watch(Struct, frozen=True, tag="watch"):
     @property
     def whole_source(self) -> Watch:
         """What its node reports in its place if the source has no machines."""
-        return msgspec.structs.replace(self, id=MachineId(self.id.source, self.id.name if self.id.series else ""))
+        return replace(self, id=MachineId(self.id.source, self.id.name if self.id.series else ""))
 
 
 class Forgotten(Struct, frozen=True, tag="forgotten"):
@@ -91,7 +92,7 @@ class MachineTable:
             else:
                 self._silences[row.silence.machine, row.silence.site] = row.silence
         for watch in [watch for watch in self.all_watches() if watch.is_forgotten]:
-            self.put_watch(msgspec.structs.replace(watch, is_forgotten=False))
+            self.put_watch(replace(watch, is_forgotten=False))
             self.forget(watch, 0.0)
 
     def all_watches(self) -> list[Watch]:
@@ -147,7 +148,7 @@ class MachineTable:
         """Begin a silence, or move the end of one that holds."""
         key = (silence.machine, silence.site)
         if (earlier := self._silences.get(key)) and earlier.since < silence.since < earlier.until:
-            silence = msgspec.structs.replace(silence, since=earlier.since)
+            silence = replace(silence, since=earlier.since)
         self._silences[key] = silence
         self._write(("silence", *key), StoredSilence(silence))
 

@@ -63,13 +63,8 @@ class NodeSettings:
             version = self._fleet_state.models.get(serving.model, number)
             if served.export.signature.baselines:
                 thresholds[number] = 1.0
-            elif (
-                version is not None
-                and version.card
-                and version.card.threshold
-                and 0 < version.card.threshold.score < 1e15
-            ):
-                thresholds[number] = version.card.threshold.score
+            elif version and version.card and (threshold := version.card.threshold) and 0 < threshold.score < 1e15:
+                thresholds[number] = threshold.score
         return thresholds
 
     def _shared_watches(self, job: Job, node: str) -> dict[MachineId, Watch]:
@@ -96,7 +91,7 @@ class NodeSettings:
             sensitivity = self._table.sensitivity(name)
             machines[machine_id] = MachineSettings(machine_id, sensitivity.threshold, sensitivity.hold_s)
         entry = self._fleet_state.job_table.get(job)
-        shared = self._shared_watches(entry.job, node) if entry is not None else {}
+        shared = self._shared_watches(entry.job, node) if entry else {}
         for machine_id, watch in (shared | self._table.watches.get((job, node), {})).items():
             name = watch.machine
             sensitivity = self._table.sensitivity(name)
@@ -121,9 +116,9 @@ class NodeSettings:
                 learning.period if learning else None,
                 bool(witnesses) and node not in witnesses,
             )
-        for gone in self._forgotten(entry.job, node) if entry is not None else ():
+        for gone in self._forgotten(entry.job, node) if entry else ():
             machines[gone.id] = replace(machines.get(gone.id) or MachineSettings(gone.id), forgotten_at=gone.at)
         changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
-        thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
+        thresholds = self.learned_thresholds(entry.job) if entry else {}
         verdicts = self._verdicts.to_send(entry.job.serving.model, node) if entry and entry.job.serving else ()
         return msgspec.msgpack.encode(WatchSettings(changed, thresholds, verdicts))

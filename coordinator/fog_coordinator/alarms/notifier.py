@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from math import inf
 from typing import Final
@@ -91,17 +92,17 @@ class Notifier:
         """Maps a lasting id of each address to its name for people. The shell sets it, and keeps the addresses."""
         self._nonce = nonce
         self._effects = effects
-        self._outboxes: dict[str, _Outbox] = {}
+        self._outboxes = defaultdict[str, _Outbox](_Outbox)
         self._last_number = 0
         self._rate_limit = RateLimit(BURST, 1 / SUMMARY_EVERY_S)
         self._tests: dict[str, dict[str, Delivery]] = {}
         for row in sorted(map(decode_notice, rows), key=lambda row: row.number):
-            self._outboxes.setdefault(row.address, _Outbox()).waiting[row.number] = row.notice
+            self._outboxes[row.address].waiting[row.number] = row.notice
             self._last_number = row.number
 
     def add(self, notice: Notice) -> None:
         for address in self.addresses:
-            outbox = self._outboxes.setdefault(address, _Outbox())
+            outbox = self._outboxes[address]
             self._last_number += 1
             outbox.waiting[self._last_number] = notice
             row = WaitingNotice(self._last_number, address, notice)
@@ -131,7 +132,7 @@ class Notifier:
 
     def on_outcome(self, now: float, message: Notify, problem: str) -> None:
         """`problem` is empty if the address has taken the message, and holds no part of the address."""
-        outbox = self._outboxes.setdefault(message.address, _Outbox())
+        outbox = self._outboxes[message.address]
         if (test := self._tests.get(message.id)) is not None:
             name = self.addresses[message.address]
             test[message.address] = Delivery(address=name, state="failed" if problem else "sent", problem=problem)

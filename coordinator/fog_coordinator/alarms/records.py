@@ -179,6 +179,9 @@ class AlarmRecords:
     def open_records(self) -> list[AlarmRecord]:
         return [record for record in self.by_number.values() if record.is_open]
 
+    def ongoing(self) -> list[AlarmRecord]:
+        return [record for record in self.recent.values() if record.ended_at is None]
+
     def latest(self, machine: str, model: str) -> Iterator[AlarmRecord]:
         """Yield a machine's few latest records, the newest first."""
         records = self.by_machine.get(machine, ())[-JOINABLE_RECORDS:]
@@ -307,8 +310,9 @@ class AlarmRecords:
 
     def _seen_elsewhere(self, new: AlarmRecord, lasts_until: float, witness: Witness | None) -> AlarmRecord | None:
         """Return the record of what another node has seen at the same time. Even a closed one takes a second witness."""
-        for record in self.latest(new.machine, new.model) if witness else ():
-            assert witness is not None
+        if witness is None:
+            return None
+        for record in self.latest(new.machine, new.model):
             ends = {part.node: inf if part.ended_at is None else part.ended_at for part in record.parts if part.key}
             if (
                 record.kind != new.kind

@@ -86,12 +86,13 @@ class Observer:
         (rendered,) = render_inputs(example.inputs[:1], self.signature)
         if "rgb" not in rendered:
             return None
+        seen = example.seen or (0, 0, 1, 1)
         box = None
         if locates_anomalies(self.signature) and None not in (edges := answer.fields.get("box", [None])):
-            corner, opposite = np.reshape(example.seen or (0, 0, 1, 1), (2, 2))
+            corner, opposite = np.reshape(seen, (2, 2))
             box = tuple(((np.reshape(edges, (2, 2)) - corner) / (opposite - corner)).clip(0, 1).ravel().tolist())
         words = (*finding.causes, example.details.get("file"), f"part {example.part}" if example.part else "")
-        left, top, right, bottom = example.seen or (0, 0, 1, 1)
+        left, top, right, bottom = seen
         width, height = (right - left) * example.size[0], (bottom - top) * example.size[1]
         jpeg = small_jpeg(**rendered, aspect=width / height if height else None)
         return EvidencePhoto(at, jpeg, box, printable(", ".join(filter(None, words)), MAX_NAME_CHARS))

@@ -19,14 +19,15 @@ Guarantees:
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Annotated, Final
 
 import msgspec
-from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, RoundRecord
+from fog_common.runtime.refs import put_blob
 from fog_common.transfer.blobs import Blobs
 from fog_common.wire.control.pair_matrix import PackedPairs
 from fog_common.wire.control.task_progress import CodecChanges
@@ -39,6 +40,7 @@ from fog_common.wire.types import (
     NonNegativeFloat,
     NonNegativeInt,
     ShortStr,
+    decode_checked,
 )
 
 ROUNDS_PER_PAGE: Final = 64
@@ -119,10 +121,7 @@ class ClosedRounds:
         self._recent: list[RoundRecord] = []
         self._acked_round = 0
         if encoded:
-            try:
-                stored = _stored_rounds_decoder.decode(encoded)
-            except (msgspec.MsgspecError, ValueError) as error:
-                raise WireError(f"rounds of a checkpoint: {error}") from None
+            stored = decode_checked(_stored_rounds_decoder, encoded, "rounds of a checkpoint")
             self._pages = stored.pages
             self._recent = _unpack_records(stored.recent)
 
@@ -152,10 +151,7 @@ class ClosedRounds:
         return _encoder.encode(_StoredRounds(self._pages, _pack_records(self._recent))), self.pages
 
     def _write_page(self, records: list[RoundRecord], level: int) -> _Page:
-        content = _pack_records(records)
-        blob = Blob(str(blake3(content).hexdigest()), len(content))
-        self._blobs.put(blob.digest, content)
-        return _Page(records[-1].round, blob, level)
+        return _Page(records[-1].round, put_blob(self._blobs, _pack_records(records)), level)
 
     def _merge_pages(self) -> None:
         """Merge the newest `PAGE_FAN_IN` pages into one for as long as they have the same level."""
@@ -180,9 +176,7 @@ class ClosedRounds:
         """
         records: list[RoundRecord] = []
         size_bytes = 0
-        batches: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
-        for batch in batches:
-            batch_records = self._read_page(batch) if isinstance(batch, _Page) else batch
+        for batch_records in chain(map(self._read_page, self._pages), [self._recent]):
             if batch_records is None:
                 return tuple(records), True
             for record in batch_records:

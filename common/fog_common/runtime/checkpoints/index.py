@@ -83,7 +83,7 @@ class CheckpointIndex:
         """Return the task's oldest checkpoint strictly between two labels. With `replicated`, it must be an anchor."""
         records = self._records.get(task, {})
         labels = [each for each in records if after < each < before and (records[each].is_replicated or not replicated)]
-        return self._records[task][min(labels)] if labels else None
+        return records[min(labels)] if labels else None
 
     def drop_above(self, task: str, above: int) -> None:
         """Forget the checkpoints above the label to which the task has rolled back."""
@@ -101,16 +101,10 @@ class CheckpointIndex:
     def total_bytes_with(self, record: CheckpointRecord, tasks: set[str]) -> int:
         """Return the total size of the distinct blobs in these tasks' checkpoints once `record` has been added."""
         kept_labels = labels_to_keep(self.labels(record.task), record.label, record.root_safe_label, record.anchors)
-        other_tasks_records = [
-            stored for task in tasks - {record.task} for stored in self._records.get(task, {}).values()
-        ]
-        same_task_records = [
-            stored
-            for label, stored in self._records.get(record.task, {}).items()
-            if label in kept_labels and label != record.label
-        ]
-        records = (*other_tasks_records, *same_task_records, record)
-        size_by_digest = {blob.digest: blob.size for stored in records for blob in stored.blobs}
+        records = [stored for task in tasks - {record.task} for stored in self._records.get(task, {}).values()]
+        own = self._records.get(record.task, {})
+        records += [own[label] for label in kept_labels if label != record.label]
+        size_by_digest = {blob.digest: blob.size for stored in (*records, record) for blob in stored.blobs}
         return sum(size_by_digest.values())
 
     def local_tasks(self) -> set[str]:

@@ -10,7 +10,8 @@ The state refers to tensors by refs. They are stored beside the record as blobs,
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, reduce
+from operator import or_
 from typing import Any
 
 import msgspec
@@ -332,7 +333,5 @@ def check_blob_names(record: CheckpointRecord) -> None:
 @cache
 def decoder_of(*types: type[Struct]) -> msgspec.msgpack.Decoder[Any]:
     """Return a decoder for the union of these types. All hosts of a process share it."""
-    union: Any = types[0]
-    for other in types[1:]:
-        union = union | other
+    union: Any = reduce(or_, types)
     return msgspec.msgpack.Decoder(union)

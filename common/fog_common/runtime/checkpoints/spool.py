@@ -20,11 +20,11 @@ from itertools import chain
 from typing import Final
 
 import msgspec
-from blake3 import blake3
 from msgspec import Struct
 
 from fog_common.runtime.machine import Blob, ExpiringMessage, Send
 from fog_common.runtime.ref_traversal import refs_in
+from fog_common.runtime.refs import put_blob
 from fog_common.transfer.blobs import Blobs
 
 MESSAGES_PER_PAGE: Final = 32
@@ -132,8 +132,5 @@ class Spool:
             if refs_in(sends):
                 break
             self._recent = self._recent[MESSAGES_PER_PAGE:]
-            content = _encoder.encode(sends)
-            blob = Blob(str(blake3(content).hexdigest()), len(content))
-            self._blobs.put(blob.digest, content)
-            self._pages.append((blob, page))
+            self._pages.append((put_blob(self._blobs, _encoder.encode(sends)), page))
         return self.recent, self.pages

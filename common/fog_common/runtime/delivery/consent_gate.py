@@ -117,14 +117,10 @@ class RowConsentGate:
 
     def row_permissions(self, table: PlacementTable) -> RowPermissions:
         """Return the permissions between slots under this table. The job's training code uses them too."""
-        if self._cached is not None:
-            cached_table, permissions = self._cached
-            if cached_table is table:
-                return permissions
-        sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
-        permissions = RowPermissions(self._sharing, sharers)
-        self._cached = table, permissions
-        return permissions
+        if self._cached is None or self._cached[0] is not table:
+            sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
+            self._cached = table, RowPermissions(self._sharing, sharers)
+        return self._cached[1]
 
     def _sharer(self, table: PlacementTable, node: str) -> SharingNode:
         """Return what the rules need to know about a node: its name, site and terms."""

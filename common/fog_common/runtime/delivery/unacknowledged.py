@@ -118,7 +118,7 @@ class HostOutbox:
         if send.latest:
             self.cancel_superseded(task, send.message, {send.to})
         self.messaged_nodes.add(to.node)
-        key = self._register(task, send, send.latest, send.to)
+        key = self._register(task, send, send.to)
         if send.newest:
             self._keep_newest(key, send)
         bytes_before = self.ideal_bytes
@@ -132,7 +132,7 @@ class HostOutbox:
 
         `scope` is a site, or `all` if the message must reach other sites. Return the bytes of its tensors.
         """
-        key = self._register(task, broadcast, broadcast.latest, broadcast.role)
+        key = self._register(task, broadcast, broadcast.role)
         self._unacked_members[key] = set(members)
         self.messaged_nodes |= members.keys()
         bytes_before = self.ideal_bytes
@@ -196,11 +196,11 @@ class HostOutbox:
             return False
         return True
 
-    def _register(self, task: str, command: Send | Broadcast, latest: bool, target: str) -> MessageKey:
+    def _register(self, task: str, command: Send | Broadcast, target: str) -> MessageKey:
         self._last_number += 1
         key = (task, self._last_number)
         self._sent[key] = (task, command)
-        if latest:
+        if command.latest:
             self._latest_keys[task, type(command.message).__name__, target] = key
         return key
 
@@ -220,14 +220,9 @@ class HostOutbox:
             self.ack_timer.record_sent(now, key, size)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         # The traffic statistics count a full model for a task that has joined or fallen behind as "joiners".
-        is_catch_up = isinstance(message, CatchUpMessage) and message.is_catch_up
-        use: ByteUse
-        if is_catch_up:
+        use: ByteUse = "result" if is_result else "payload"
+        if isinstance(message, CatchUpMessage) and message.is_catch_up:
             use = "joiners"
-        elif is_result:
-            use = "result"
-        else:
-            use = "payload"
         return MessageContent(sender, to, self._codec.encode_message(message), blob_metas, use, inline_bytes)
 
     # -- obsolete --------------------------------------------------------------------------
@@ -235,10 +230,7 @@ class HostOutbox:
     def cancel_superseded(self, task: str, message: Any, targets: set[str]) -> None:
         """Cancel the task's earlier `latest` messages of this type to `targets`, which are tasks or roles."""
         kind = type(message).__name__
-        superseded = []
-        for target in targets:
-            if (task, kind, target) in self._latest_keys:
-                superseded.append(self._latest_keys.pop((task, kind, target)))
+        superseded = filter(None, (self._latest_keys.pop((task, kind, target), None) for target in targets))
         for key in sorted(superseded):
             self.cancel(key)
 
@@ -259,9 +251,7 @@ class HostOutbox:
     def cancel_task(self, task: str) -> None:
         for key in [key for key, (sender, _) in self._sent.items() if sender == task]:
             self.cancel(key)
-        self._latest_keys = {
-            (sender, kind, target): key for (sender, kind, target), key in self._latest_keys.items() if sender != task
-        }
+        self._latest_keys = {group: key for group, key in self._latest_keys.items() if group[0] != task}
         self.send_errors.pop(task, None)
 
     def abandon_messages_to(self, node: str, task: str, role: str) -> list[tuple[str, Send]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.record import CheckpointRecord, empty_record
@@ -88,15 +88,15 @@ class CheckpointBarrier:
                 case Send() | Broadcast() | Finish():
                     if isinstance(command, Send) and command.keep is not None:
                         command = self._outbound.add_to_spool(task, command)  # noqa: PLW2901
-                    if isinstance(command, Finish) and task.deferred_checkpoint is not None:
-                        self.flush(now)
                     if isinstance(command, Finish):
+                        if task.deferred_checkpoint is not None:
+                            self.flush(now)
                         host_state.replication.pacing.on_training_ended(now)
-                    if isinstance(command, Finish) and task.stopping and not command.why:
-                        for record in task.machine.unlisted_rounds():
-                            task.closed_rounds.add(record)
+                        if task.stopping and not command.why:
+                            for record in task.machine.unlisted_rounds():
+                                task.closed_rounds.add(record)
                     must_wait = task.writes_begun > task.writes_done or (
-                        not isinstance(command, Finish) and self._host_state.awaits_replica(task.peer.task)
+                        not isinstance(command, Finish) and host_state.awaits_replica(task.peer.task)
                     )
                     # Check now what is sent later, so that an error is attributed to this step.
                     if must_wait or isinstance(command, Finish):
@@ -112,14 +112,10 @@ class CheckpointBarrier:
                 case Respond() | ServedVersions():  # the commands of a task that serves a model
                     self._serving.perform(command)
                 case Cancel(tag):
-                    serials_to_cancel = [
-                        serial
-                        for serial, compute in task.running_ops.items()
-                        if compute.tag == tag and serial not in task.cancelled_ops
-                    ]
-                    task.cancelled_ops.update(serials_to_cancel)
-                    for serial in serials_to_cancel:
-                        host_state.emit(WithdrawCompute(serial))
+                    for serial, compute in task.running_ops.items():
+                        if compute.tag == tag and serial not in task.cancelled_ops:
+                            task.cancelled_ops.add(serial)
+                            host_state.emit(WithdrawCompute(serial))
                 case SetTimer(when):
                     task.wake_at = when
                 case SaveCheckpoint():
@@ -139,7 +135,8 @@ class CheckpointBarrier:
 
     def _checkpoint(self, now: float, task: RunningTask, save: SaveCheckpoint, later_commands: list[Command]) -> None:
         """Build the record of a checkpoint, and begin or defer its write. `later_commands` follow it in the step."""
-        refs = self._host_state.refs
+        host_state = self._host_state
+        refs = host_state.refs
         name, label = task.peer.task, save.label
 
         def to_durable(ref: Ref) -> Ref:
@@ -162,8 +159,7 @@ class CheckpointBarrier:
         commands: list[Command] = []
         # A reduced state leaves out an update that the task can compute again. It is stored without the commands and
         # the spool.
-        commands_to_store = [] if reduced_state else later_commands
-        for command in commands_to_store:
+        for command in [] if reduced_state else later_commands:
             if isinstance(command, RollBack) and command.label >= label:
                 break  # performing it after a restore would only lead back to this checkpoint
             if isinstance(command, RunOpWithArgument):
@@ -175,21 +171,20 @@ class CheckpointBarrier:
                 refuse_transient(refs_in(command), name)
             durable_command = map_refs(command, to_blob_if_available)
             if isinstance(command, RunOp):
-                durable_command = msgspec.structs.replace(durable_command, into=command.into)
+                durable_command = replace(durable_command, into=command.into)
                 rewritten_handles |= {handle.name for handle in command.into.values()}
             commands.append(durable_command)
-        codec = self._host_state.codec
         role = task.peer.role
         job_now = task.job_now(now)  # the time on the job's own clock
         rounds = task.closed_rounds.to_checkpoint()
         spool, spool_pages = ([], ()) if reduced_state else task.spool.to_checkpoint()
         # This is None unless the method is lockstep: all of its tasks must resume from checkpoints with one label.
-        root_safe_label = self._host_state.lockstep_safe_label
-        record = codec.encode_record(
+        root_safe_label = host_state.lockstep_safe_label
+        record = host_state.codec.encode_record(
             name, role, label, job_now, machine, commands, spool, task.wake_at, rounds, spool_pages, root_safe_label
         )
-        record = msgspec.structs.replace(record, anchors=save.anchors)
-        if self._host_state.program.checkpoint_interval_s and name == self._host_state.table.root:
+        record = replace(record, anchors=save.anchors)
+        if host_state.program.checkpoint_interval_s and name == host_state.table.root:
             task.deferred_checkpoint = record
             refs.blobs.pin(record.blobs)  # a blob on the disk may be deleted with an older checkpoint
             if now >= self._next_write_at:
@@ -202,12 +197,12 @@ class CheckpointBarrier:
         """The time at which the deferred checkpoint is due, or infinity if there is none."""
         if not self._host_state.program.checkpoint_interval_s:
             return math.inf
-        root = self._host_state.tasks.get(self._host_state.table.root)
+        root = self._host_state.root_task
         return math.inf if root is None or root.deferred_checkpoint is None else self._next_write_at
 
     def flush(self, now: float) -> None:
         """Write the root's deferred checkpoint, if it has one."""
-        root = self._host_state.tasks.get(self._host_state.table.root)
+        root = self._host_state.root_task
         if root is not None and (record := root.deferred_checkpoint) is not None:
             root.deferred_checkpoint = None
             self._next_write_at = now + self._host_state.program.checkpoint_interval_s
@@ -233,7 +228,7 @@ class CheckpointBarrier:
         task.checkpoint_label = record.label
         if not task.pending_writes:
             # Write a copy, because writes in progress are told apart by the identity of their records.
-            self._begin_write(task, msgspec.structs.replace(record), is_rewrite=True)
+            self._begin_write(task, replace(record), is_rewrite=True)
 
     def persist(self, record: CheckpointRecord, replica: bool = False, is_rewrite: bool = False) -> None:
         self._host_state.persisting.append(record)
@@ -299,12 +294,13 @@ class CheckpointBarrier:
 
     def on_refused(self, now: float, key: Any, node: str, reason: str) -> None:
         """Handle the final refusal of a message by `node`."""
-        self._host_state.outbox.ack_timer.forget(key)
+        host_state = self._host_state
+        host_state.outbox.ack_timer.forget(key)
         self._on_settled(now, key, node, accepted=False)
         # NO_BASE means that the replica was sent as a delta against an older one that the holder cannot use.
-        if reason == NO_BASE and self._host_state.replication.on_delta_refused(key):
+        if reason == NO_BASE and host_state.replication.on_delta_refused(key):
             self._send_replicas(now)
-        elif task := self._host_state.replication.on_refused(self._host_state.table, key, node):
+        elif task := host_state.replication.on_refused(host_state.table, key, node):
             self._continue_without_replica(now, task, node, printable(reason, 200))
 
     def on_timer(self, now: float) -> None:
@@ -319,8 +315,7 @@ class CheckpointBarrier:
     def _continue_without_replica(self, now: float, task: str, node: str, reason: str) -> None:
         """Report the problem and treat the checkpoint as safe, so that a failing holder does not stall the job."""
         host_state = self._host_state
-        host_state.problems[task] = f"{node} holds no replicas of {task}'s checkpoints: {reason}"
-        host_state.mark_report_changed(urgent=True)
+        host_state.report_problem(task, f"{node} holds no replicas of {task}'s checkpoints: {reason}")
         if task == host_state.table.root and (newest := host_state.checkpoint_index.newest(task)) is not None:
             self._announce_safe(now, newest.label)
 
@@ -339,7 +334,7 @@ class CheckpointBarrier:
         if label > host_state.root_safe_label:
             self.set_root_safe_label(now, label)
             host_state.mark_report_changed(urgent=True)  # the rounds up to this label can be reported now
-            if (root := host_state.tasks.get(host_state.table.root)) is not None:
+            if (root := host_state.root_task) is not None:
                 self._outbound.submit_result(now, root)
 
     def set_root_safe_label(self, now: float, label: int, rollbacks: int | None = None) -> None:

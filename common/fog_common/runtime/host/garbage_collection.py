@@ -47,8 +47,8 @@ def collect_garbage(host_state: HostState) -> None:
             task.collector,  # in the root task, gathers the nodes' personalised models
             task.model_provider,  # hands this task's personalised model to that collector
             [command for _, command in task.held_commands],
+            host_state.undelivered.sent_by(name),
         ]
-        ref_holders.append(host_state.undelivered.sent_by(name))
         ref_holders += [[compute.refs, compute.into] for compute in task.running_ops.values()]
         for ref in refs_in(ref_holders):
             if isinstance(ref, Handle):

@@ -37,7 +37,6 @@ from msgspec.structs import replace
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import CheckpointRecord, Program
 from fog_common.runtime.delivery.consent_gate import RowConsentGate, RowPermissions
-from fog_common.runtime.delivery.unacknowledged import HostOutbox
 from fog_common.runtime.effects import Compute, Effect, LogError, Persist
 from fog_common.runtime.host.barrier import CheckpointBarrier
 from fog_common.runtime.host.garbage_collection import collect_garbage, page_out
@@ -69,66 +68,11 @@ from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import printable
 
 
-def task_states(host_state: HostState, now: float) -> tuple[TaskState, ...]:
-    """Return the status of each running task, and of each earlier task whose checkpoints are still on this disk."""
-    states = []
-    for name, task in host_state.tasks.items():
-        job_now = task.job_now(now)  # the time on the job's clock, which the machines use
-        history, has_more = host_state.rounds_to_report(task) if name == host_state.table.root else ((), False)
-        has_pending_work = bool(task.running_ops or task.pending_writes or task.held_commands or task.pending_result)
-        states.append(
-            TaskState(
-                task=name,
-                since_view=task.peer.since,
-                checkpoint_labels=host_state.checkpoint_index.labels(name),
-                round=task.machine.progress(),
-                # After the root's machine has ended, a collector may still gather the nodes' personalised models.
-                waiting=None if task.finished else (task.collector or task.machine).waiting(job_now),
-                now=job_now,
-                history=history,
-                finished=task.finished and not has_more,
-                reason=task.failure_reason,
-                status_note="" if task.finished else task.machine.status_note(),
-                busy=has_pending_work or host_state.outbox.has_in_flight(name),
-                op_failure=host_state.op_faults[name].worst_failure if name in host_state.op_faults else None,
-                refusing_holders=host_state.replication.refusing_holders(name),
-                serving=None if task.finished else task.machine.serving(),
-            )
-        )
-    running = {state.task for state in states}
-    # The coordinator may need the checkpoints of tasks that ran here earlier.
-    for name in sorted(host_state.checkpoint_index.local_tasks() - running):
-        states.append(TaskState(task=name, since_view=0, checkpoint_labels=host_state.checkpoint_index.labels(name)))
-    return tuple(states)
-
-
-def _store_outputs(
-    host_state: HostState, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float
-) -> OpCompleted:
-    """Store the outputs of a completed op, and return its event."""
-    task = host_state.tasks.get(compute.task)
-    result = None
-    refs: dict[str, Ref] = {}
-    if task is not None and task.epoch == compute.epoch:
-        for name, value in outputs.items():
-            # An op that was given a plain Python argument may also return a plain value, which gets no ref.
-            if name == "result" and compute.argument is not None:
-                result = value
-                continue
-            handle = compute.into.get(name) or host_state.refs.new_handle()
-            refs[name] = handle
-            if name not in compute.into:
-                host_state.refs.store(compute.task, handle, value)
-    return OpCompleted(compute.tag, refs, metrics, seconds, result)
-
-
 def _end_op(host_state: HostState, compute: Compute, event: OpCompleted | OpFailed) -> None:
     """Record an op's outcome and queue its event, unless the task has cancelled the op or has rolled back."""
     host_state.refs.record_consumed(compute.refs.values())
-    task = host_state.tasks.get(compute.task)
-    if task is None or task.epoch != compute.epoch:
-        return
-    if task.running_ops.pop(compute.serial, None) is None:
+    task = host_state.task_of(compute)
+    if task is None or task.running_ops.pop(compute.serial, None) is None:
         return
     if compute.serial in task.cancelled_ops:
         task.cancelled_ops.discard(compute.serial)
@@ -208,16 +152,19 @@ class Host:
         self.refs = refs
         self.endpoint = endpoint
         self.checkpoint_index = shelf
-        self._host_state = HostState(me, job, incarnation, program, build, refs, endpoint, shelf, gate)
-        self.event_log = self._host_state.event_log
-        endpoint.address_of = self._host_state.address_of
-        self._outbound = OutboundRouter(self._host_state)
-        self._serving = ServingHandler(self._host_state)
-        self._barrier = CheckpointBarrier(self._host_state, self._outbound, self._serving)
-        self._placement_handler = PlacementHandler(self._host_state, self._outbound, self._barrier)
-        self._inbound = InboundRouter(self._host_state, self._barrier, self._placement_handler)
+        self._host_state = host_state = HostState(me, job, incarnation, program, build, refs, endpoint, shelf, gate)
+        self.event_log = host_state.event_log
+        self.outbox = host_state.outbox
+        self.reported_metrics = host_state.reported_metrics
+        """The last value of each `ReportMetric`, by name."""
+        endpoint.address_of = host_state.address_of
+        self._outbound = OutboundRouter(host_state)
+        self._serving = ServingHandler(host_state)
+        self._barrier = CheckpointBarrier(host_state, self._outbound, self._serving)
+        self._placement_handler = PlacementHandler(host_state, self._outbound, self._barrier)
+        self._inbound = InboundRouter(host_state, self._barrier, self._placement_handler)
         endpoint.purpose_of = self._inbound.blob_purpose
-        self._stepper = MachineStepper(self._host_state, self._barrier)
+        self._stepper = MachineStepper(host_state, self._barrier)
         self._was_connected = False
 
     # -- from the shell --------------------------------------------------------------------
@@ -242,7 +189,7 @@ class Host:
             if deployment_changed or desired.grant is not None:
                 self._run_until_idle(now)
             return
-        host_state.event_log.record(now, "placement", "", view)
+        self.event_log.record(now, "placement", "", view)
         if self._serving.notify_shutdown(desired.placement):
             self._run_until_idle(now)
         self._placement_handler.apply_placement(now, desired)
@@ -310,7 +257,18 @@ class Host:
         self, now: float, compute: Compute, outputs: dict[str, Any], metrics: Metrics, seconds: float = 0.0
     ) -> None:
         """Handle an op's success. `outputs` are its values by name, and `seconds` is its duration."""
-        _end_op(self._host_state, compute, _store_outputs(self._host_state, compute, outputs, metrics, seconds))
+        result = None
+        refs: dict[str, Ref] = {}
+        if self._host_state.task_of(compute) is not None:
+            for name, value in outputs.items():
+                # An op that was given a plain Python argument may also return a plain value, which gets no ref.
+                if name == "result" and compute.argument is not None:
+                    result = value
+                    continue
+                refs[name] = handle = compute.into.get(name) or self.refs.new_handle()
+                if name not in compute.into:
+                    self.refs.store(compute.task, handle, value)
+        _end_op(self._host_state, compute, OpCompleted(compute.tag, refs, metrics, seconds, result))
         self._run_until_idle(now)
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
@@ -319,15 +277,14 @@ class Host:
 
     def on_op_withdrawn(self, compute: Compute) -> None:
         """Forget an op that had not begun and will not run."""
-        task = self._host_state.tasks.get(compute.task)
-        if task is not None and task.epoch == compute.epoch:
+        if (task := self._host_state.task_of(compute)) is not None:
             task.running_ops.pop(compute.serial, None)
             task.cancelled_ops.discard(compute.serial)
 
     def on_persisted(self, now: float, record: CheckpointRecord, replica: bool) -> None:
         """Continue after a checkpoint or a replica has been written to the disk with its blobs."""
         host_state = self._host_state
-        host_state.event_log.record(now, "replica persisted" if replica else "persisted", record.task, record.label)
+        self.event_log.record(now, "replica persisted" if replica else "persisted", record.task, record.label)
         if not replica and host_state.take_undone(record):  # a rollback has undone this checkpoint meanwhile
             return
         host_state.end_write(record)
@@ -357,7 +314,7 @@ class Host:
     def on_unwritable(self, now: float, record: CheckpointRecord, replica: bool, reason: str) -> None:
         """Handle a record that can never be written, because the fault lies with the record and not with the disk."""
         host_state = self._host_state
-        host_state.event_log.record(now, "unfit", record.task, reason)
+        self.event_log.record(now, "unfit", record.task, reason)
         host_state.count("rejected_unfit_save_total")
         if not replica and host_state.take_undone(record):
             return
@@ -370,15 +327,15 @@ class Host:
 
     def on_connected(self, now: float) -> None:
         """Resume sending, and restart the timeouts of replicas and fetches, now that the broker is reachable."""
-        self._host_state.event_log.record(now, "connected", "")
-        self.endpoint.connected(now, self._host_state.table.likely_senders() if self._was_connected else ())
+        self.event_log.record(now, "connected", "")
+        self.endpoint.connected(now, self.table.likely_senders() if self._was_connected else ())
         self._was_connected = True
         for timeouts in (self._host_state.replication.timeouts, self._host_state.fetches.timeouts):
             timeouts.connected(now)
         self._run_until_idle(now)
 
     def on_disconnected(self, now: float) -> None:
-        self._host_state.event_log.record(now, "disconnected", "")
+        self.event_log.record(now, "disconnected", "")
         self.endpoint.disconnected(now)
         for timeouts in (self._host_state.replication.timeouts, self._host_state.fetches.timeouts):
             timeouts.disconnected()
@@ -399,15 +356,16 @@ class Host:
     def next_timer(self) -> float | None:
         """Return the host time at which `on_timer` is next due, or None if no timer is set."""
         earliest = self.endpoint.next_timer()
+        host_state = self._host_state
         checkpoint_timer = min(
-            self._host_state.replication.timeouts.next_timer(),
-            self._host_state.replication.pacing.wake_at,
-            self._host_state.fetches.timeouts.next_timer(),
+            host_state.replication.timeouts.next_timer(),
+            host_state.replication.pacing.wake_at,
+            host_state.fetches.timeouts.next_timer(),
             self._barrier.flush_at,
         )
         if checkpoint_timer < (math.inf if earliest is None else earliest):
             earliest = checkpoint_timer
-        for task in self._host_state.tasks.values():
+        for task in host_state.tasks.values():
             wake_time = task.wake_at_host_time
             if wake_time is not None and (earliest is None or wake_time < earliest):
                 earliest = wake_time
@@ -421,7 +379,37 @@ class Host:
 
     def task_states(self, now: float) -> tuple[TaskState, ...]:
         """Return the status of each running task, and of each earlier task whose checkpoints are still here."""
-        return task_states(self._host_state, now)
+        host_state = self._host_state
+        states = []
+        for name, task in host_state.tasks.items():
+            job_now = task.job_now(now)
+            history, has_more = host_state.rounds_to_report(task) if name == self.table.root else ((), False)
+            has_pending_work = bool(
+                task.running_ops or task.pending_writes or task.held_commands or task.pending_result
+            )
+            states.append(
+                TaskState(
+                    task=name,
+                    since_view=task.peer.since,
+                    checkpoint_labels=self.checkpoint_index.labels(name),
+                    round=task.machine.progress(),
+                    # After the root's machine has ended, a collector may still gather the nodes' personalised models.
+                    waiting=None if task.finished else (task.collector or task.machine).waiting(job_now),
+                    now=job_now,
+                    history=history,
+                    finished=task.finished and not has_more,
+                    reason=task.failure_reason,
+                    status_note="" if task.finished else task.machine.status_note(),
+                    busy=has_pending_work or self.outbox.has_in_flight(name),
+                    op_failure=host_state.op_faults[name].worst_failure if name in host_state.op_faults else None,
+                    refusing_holders=host_state.replication.refusing_holders(name),
+                    serving=None if task.finished else task.machine.serving(),
+                )
+            )
+        # The coordinator may need the checkpoints of tasks that ran here earlier.
+        for name in sorted(self.checkpoint_index.local_tasks() - host_state.tasks.keys()):
+            states.append(TaskState(task=name, since_view=0, checkpoint_labels=self.checkpoint_index.labels(name)))
+        return tuple(states)
 
     def rounds(self) -> dict[str, int]:
         """Return the round that each task is working on."""
@@ -456,7 +444,7 @@ class Host:
     def problems(self) -> tuple[str, ...]:
         """Human-readable descriptions of what is wrong between this node and others."""
         return (
-            *self._host_state.outbox.send_errors.values(),
+            *self.outbox.send_errors.values(),
             *self._host_state.problems.values(),
             *self.endpoint.problems,
         )
@@ -476,11 +464,7 @@ class Host:
 
     def row_permissions(self) -> RowPermissions:
         """Return between which slots raw rows may move now."""
-        return self._host_state.consent_gate.row_permissions(self._host_state.table)
-
-    @property
-    def outbox(self) -> HostOutbox:
-        return self._host_state.outbox
+        return self._host_state.consent_gate.row_permissions(self.table)
 
     @property
     def counters(self) -> dict[str, float]:
@@ -494,16 +478,11 @@ class Host:
         """Return a sample of the requests served since the last call (see `Machine.take_request_sample`)."""
         return self._serving.take_request_sample(max_requests)
 
-    @property
-    def reported_metrics(self) -> dict[str, float]:
-        """The last value of each `ReportMetric`, by name."""
-        return self._host_state.reported_metrics
-
     # -- for debugging ---------------------------------------------------------------------
 
     def recent_events(self, task: str = "") -> Iterator[str]:
         """Return log lines about the recent events of one task, or of all tasks."""
-        return self._host_state.event_log.format_lines(task)
+        return self.event_log.format_lines(task)
 
     def validate(self) -> list[str]:
         """Return a line for each violated invariant. Between two handlers the list must be empty."""
@@ -529,7 +508,7 @@ class Host:
             task = host_state.tasks.get(name)
             if task is None or task.epoch != epoch or task.finished:
                 continue
-            host_state.event_log.record(now, type(event).__name__, name, event)
+            self.event_log.record(now, type(event).__name__, name, event)
             writes_before = task.writes_begun
             self._stepper.step(now, task, event, run_at_once)
             # Values that were sent before a checkpoint should be freed now, not when its write has finished.
@@ -559,7 +538,7 @@ class Host:
                     self._barrier.on_acked(now, key, node)
                 case MessageRefused(key, node, reason):
                     host_state.count(f"refused_{reason if reason in COUNTED_REFUSALS else 'other'}_total")
-                    host_state.event_log.record(now, "refused", "", (node, reason))
+                    self.event_log.record(now, "refused", "", (node, reason))
                     if reason in RETRYABLE_REFUSALS and host_state.outbox.keep_for_retry(key, node):
                         retry = True
                     elif reason not in OUTDATED_REFUSALS:

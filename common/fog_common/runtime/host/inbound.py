@@ -135,9 +135,10 @@ class InboundRouter:
         """
         host_state = self._host_state
         content = envelope.content
-        peer = host_state.table.peers.get(content.to)
-        targets = [content.to] if peer is not None else host_state.table.local_tasks_of_role(content.to)
-        targets = [target for target in targets if host_state.table.is_local(target)]
+        table = host_state.table
+        peer = table.peers.get(content.to)
+        targets = [content.to] if peer is not None else table.local_tasks_of_role(content.to)
+        targets = [target for target in targets if table.is_local(target)]
         if not targets:
             host_state.refuse(envelope, "no_such_task")
             return
@@ -157,18 +158,18 @@ class InboundRouter:
         except WireError:
             host_state.refuse(envelope, "malformed")
             return
-        if host_state.consent_gate.refusal_reason(host_state.table, message, envelope.node, host_state.me.node):
+        if host_state.consent_gate.refusal_reason(table, message, envelope.node, host_state.me.node):
             host_state.refuse(envelope, "no_consent")
             return
         # Several PerRequestMessages share one acknowledgement.
         host_state.endpoint.accept(envelope, ack_at_once=not isinstance(message, PerRequestMessage))
         # Keep the blobs for a while, so that they need not cross the network again if the message is repeated.
-        if content.blobs and role and not isinstance(message, RowMessage):
-            host_state.recent_blobs.add(content.sender, content.blobs, host_state.endpoint.link_is_slow)
         if content.blobs:
+            if role and not isinstance(message, RowMessage):
+                host_state.recent_blobs.add(content.sender, content.blobs, host_state.endpoint.link_is_slow)
             host_state.replication.pacing.count((envelope.node,), sum(meta.size for meta in content.blobs))
-        if content.blobs and host_state.table.holds_replicas_of(content.sender):
-            host_state.expected_replica_blobs[content.sender] = {meta.digest for meta in content.blobs}
+            if table.holds_replicas_of(content.sender):
+                host_state.expected_replica_blobs[content.sender] = {meta.digest for meta in content.blobs}
         for target in targets:
             host_state.post(target, Delivered(content.sender, message))
 
@@ -179,11 +180,12 @@ class InboundRouter:
 
     def _park(self, envelope: ReceivedMessage) -> None:
         """Keep the message for later. If its node's quota is used up, its sender has to offer it again."""
-        if not self._host_state.parked:
-            self._host_state.mark_report_changed(urgent=True)  # the report says which table this host has
-        if not self._host_state.parked.add(envelope):
-            self._host_state.count("postponed_letters_total")  # the metric calls messages "letters"
-            self._host_state.endpoint.postpone(envelope)
+        host_state = self._host_state
+        if not host_state.parked:
+            host_state.mark_report_changed(urgent=True)  # the report says which table this host has
+        if not host_state.parked.add(envelope):
+            host_state.count("postponed_letters_total")  # the metric calls messages "letters"
+            host_state.endpoint.postpone(envelope)
 
     # -- messages between hosts ------------------------------------------------------------
 
@@ -264,9 +266,8 @@ class InboundRouter:
             or peer is None
             or peer.node != envelope.node
             or peer.incarnation not in (0, envelope.incarnation)  # 0 means that its worker is not ready yet
+            or (isinstance(message, Replica) and not host_state.table.holds_replicas_of(name))
         ):
-            return "not_placed"
-        if isinstance(message, Replica) and not host_state.table.holds_replicas_of(name):
             return "not_placed"
         return None
 
@@ -297,10 +298,8 @@ class InboundRouter:
             return
         max_bytes = max(MAX_REPLICA_BYTES_PER_NODE, host_state.program.max_replica_bytes)
         sender_tasks = {peer.task for peer in host_state.table.peers.values() if peer.node == envelope.node}
-        if (
-            not host_state.fetches.is_answer(envelope, record.task)
-            and host_state.checkpoint_index.total_bytes_with(record, sender_tasks) > max_bytes
-        ):
+        is_answer = host_state.fetches.is_answer(envelope, record.task)
+        if not is_answer and host_state.checkpoint_index.total_bytes_with(record, sender_tasks) > max_bytes:
             host_state.refuse(
                 envelope, "copies_full", f"holds at most {max_bytes >> 20} MB of checkpoints for one node"
             )
@@ -308,7 +307,7 @@ class InboundRouter:
         if (previous := host_state.replica_messages.pop((record.task, record.label), None)) is not None:
             host_state.refuse(previous, "repeated")  # its sender has sent it again
         host_state.replica_messages[record.task, record.label] = envelope
-        if host_state.fetches.is_answer(envelope, record.task):
+        if is_answer:
             host_state.fetches.on_answer(record.task)
         self._barrier.persist(record, replica=True)
 

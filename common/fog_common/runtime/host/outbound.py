@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.checkpoints.spool import MAX_SPOOLED_IN_FLIGHT
@@ -169,17 +170,17 @@ class OutboundRouter:
                 host_state.post(name, Started())  # the collector now gets the task's events, and needs this one first
                 host_state.mark_report_changed(urgent=True)
             return
-        finish = msgspec.structs.replace(finish, why=printable(finish.why))
+        finish = replace(finish, why=printable(finish.why))
         task.finished = True
         task.failure_reason = finish.why
         task.wake_at = None
-        if task.peer.task == self._host_state.table.root:
+        if name == host_state.table.root:
             # The result also includes those models of earlier rounds that the job keeps.
             models_by_round = task.machine.kept_models() if finish.refs else {}
             kept_models = {str(round_number): ref for round_number, ref in models_by_round.items()}
-            task.pending_result = msgspec.structs.replace(finish, refs={**finish.refs, **kept_models})
+            task.pending_result = replace(finish, refs={**finish.refs, **kept_models})
             self.submit_result(now, task)
-        self._host_state.mark_report_changed(urgent=True)
+        host_state.mark_report_changed(urgent=True)
 
     def submit_result(self, now: float, task: RunningTask) -> None:
         """Send the job's result once the root's last checkpoint is safe, or at once if the job has failed.
@@ -249,7 +250,7 @@ class OutboundRouter:
         """Record that `node` has accepted a spooled message of the task `name`."""
         peer = self._host_state.table.peers.get(send.to)
         if peer is not None and peer.live and peer.node == node and refs_in(send.message):
-            self._delivered.append((name, send, _instance_id(peer)))
+            self._delivered.append((name, send, instance_id(peer)))
 
     def resend_spooled(self, now: float, name: str, receivers: set[str]) -> None:
         """Send the task's spooled messages to these receivers again.
@@ -260,7 +261,7 @@ class OutboundRouter:
         task = host_state.tasks[name]
         held = [command for _, command in task.held_commands]
         for send in [send for send in task.spool if send.to in receivers and send not in held]:
-            instance = _instance_id(host_state.table.peers[send.to])
+            instance = instance_id(host_state.table.peers[send.to])
             if refs_in(send.message) and (
                 (name, send, instance) in self._delivered or host_state.outbox.is_sending(send)
             ):
@@ -290,15 +291,14 @@ class OutboundRouter:
                     host_state.outbox.keep_for_retry(key, node)
                 continue
             for peer in refusing_peers:
-                if isinstance(command, Send):
-                    retry = command
-                else:
-                    retry = Send(peer.task, command.message, latest=command.latest)
-                self.perform(now, host_state.tasks[name], retry)
+                retry = (
+                    command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
+                )
+                self.send(now, host_state.tasks[name], retry)
             host_state.outbox.mark_retried(key, nodes)
 
 
-def _instance_id(peer: Peer) -> tuple[str, int, int]:
+def instance_id(peer: Peer) -> tuple[str, int, int]:
     """Identify a task instance by its node, its worker process's number, and the table version that placed it."""
     return peer.node, peer.incarnation, peer.since
 

@@ -33,7 +33,7 @@ from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.checkpoints.spool import Spool
 from fog_common.runtime.effects import SubscribeBroadcasts
 from fog_common.runtime.host.barrier import CheckpointBarrier
-from fog_common.runtime.host.outbound import OutboundRouter
+from fog_common.runtime.host.outbound import OutboundRouter, instance_id
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.host.task import RunningTask
 from fog_common.runtime.machine import Finish, Joined, Left, Machine, Peer, Restored, Started, TreeChanged
@@ -59,10 +59,10 @@ class PlacementHandler:
         host_state = self._host_state
         placement = desired.placement
         old_table = host_state.table
-        host_state.table = PlacementTable(host_state.me, host_state.incarnation, placement)
+        table = host_state.table = PlacementTable(host_state.me, host_state.incarnation, placement)
         host_state.outbox.on_new_table()
-        host_state.replication.pacing.set_holder(host_state.table.replica_holder(placement.root))
-        peers = host_state.table.peers
+        host_state.replication.pacing.set_holder(table.replica_holder(placement.root))
+        peers = table.peers
         host_state.clock_anchor = (now, desired.age_s)  # the same moment on the host's clock and on the job's
         host_state.acknowledge_rounds(desired.stored_rounds)  # the root may forget those the coordinator has stored
 
@@ -74,14 +74,11 @@ class PlacementHandler:
             peer for peer in placement.tasks if peer.live and not _same_instance(peer, old_table.peers.get(peer.task))
         ]
         root_restarted = any(peer.task == placement.root for peer in joined)
-        if old_table.root_since != host_state.table.root_since:  # the root has been placed anew
+        if old_table.root_since != table.root_since:  # the root has been placed anew
             host_state.rollbacks = 0
             host_state.acked_round_at_rollback = None
         # The upstream nodes, those of the root and of the local tasks' parents, announce which checkpoint is safe.
-        if root_restarted or (
-            old_table.upstream_nodes != host_state.table.upstream_nodes
-            and not host_state.table.is_local(placement.root)
-        ):
+        if root_restarted or (old_table.upstream_nodes != table.upstream_nodes and not table.is_local(placement.root)):
             host_state.root_safe_label = -1  # unknown until the root or the new parent announces a safe checkpoint
 
         # 2. Abandon messages to those that are gone.
@@ -94,11 +91,11 @@ class PlacementHandler:
 
         # 3 and 4. Drop what must not continue under the new view, then switch to it.
         for name, task in list(host_state.tasks.items()):
-            if not host_state.table.keeps_running(task.peer):
+            if not table.keeps_running(task.peer):
                 if task.deferred_checkpoint is not None:
                     self._barrier.flush(now)  # writes the checkpoint that was waiting for its turn
                 host_state.drop_task(name)
-        host_state.fetches.forget_moved_tasks(host_state.table)
+        host_state.fetches.forget_moved_tasks(table)
         self._outbound.cancel_forbidden_rows(now)
         host_state.update_endpoint_header(now)
 
@@ -108,9 +105,16 @@ class PlacementHandler:
             host_state.tasks[name].peer = peers[name]
             if placement.tree != old_table.placement.tree:
                 self._post_tree_changed(name)
-        self._post_membership_events(running, departed, joined)
+        for name in running:
+            for peer in departed:
+                if peer.task != name:
+                    is_replaced = peer.task in peers and peers[peer.task].live
+                    host_state.post(name, Left(peer, is_replaced, table.view))
+            for peer in joined:
+                if peer.task != name:
+                    host_state.post(name, Joined(peer, table.view))
         for peer in placement.tasks:
-            if host_state.table.is_local(peer.task) and peer.task not in host_state.tasks:
+            if table.is_local(peer.task) and peer.task not in host_state.tasks:
                 self._open_task(now, peer)
 
         # 7. Resend messages.
@@ -127,7 +131,7 @@ class PlacementHandler:
         self._resend_replicas(now, old_table, root_restarted)
         self._update_subscriptions()
         self.stop_if_requested(now)
-        if (root := host_state.tasks.get(placement.root)) is not None:
+        if (root := host_state.root_task) is not None:
             self._outbound.resubmit_result(now, root)
 
     # -- steps of a placement --------------------------------------------------------------
@@ -153,18 +157,6 @@ class PlacementHandler:
             host_state.outbox.abandon_messages_to(node=name, task=name, role="")
             if not host_state.table.incarnation(name):  # no live worker of the job runs on a node of that name
                 host_state.endpoint.forget_peer(name)
-
-    def _post_membership_events(self, running: list[str], departed: list[Peer], joined: list[Peer]) -> None:
-        host_state = self._host_state
-        table = host_state.table
-        for name in running:
-            for peer in departed:
-                if peer.task != name:
-                    is_replaced = peer.task in table.peers and table.peers[peer.task].live
-                    host_state.post(name, Left(peer, is_replaced, table.view))
-            for peer in joined:
-                if peer.task != name:
-                    host_state.post(name, Joined(peer, table.view))
 
     def _post_tree_changed(self, name: str) -> None:
         placement = self._host_state.table.placement
@@ -219,16 +211,13 @@ class PlacementHandler:
             record = None
         host_state.drop_task(root)
         if record is None:
-            machine = task.machine
-            time_origin = task.time_origin
-            closed_rounds = task.closed_rounds
+            spool = Spool(host_state.refs.blobs)
+            task = RunningTask(
+                task.peer, task.machine, task.time_origin, host_state.next_epoch(), task.closed_rounds, spool
+            )
         else:
-            machine = host_state.codec.decode_machine(record)
-            time_origin = now - record.job_now
-            closed_rounds = host_state.load_closed_rounds(root, record)
-        task = host_state.tasks[root] = RunningTask(
-            task.peer, machine, time_origin, host_state.next_epoch(), closed_rounds, Spool(host_state.refs.blobs)
-        )
+            task = self._new_instance(now, task.peer, record)
+        host_state.tasks[root] = task
         task.stopping = True
         task.pending_writes = pending_writes
         task.writes_begun = len(pending_writes)
@@ -238,7 +227,9 @@ class PlacementHandler:
             task.checkpoint_label = record.label
             if not pending_writes:
                 self._barrier.replicate(now, record)
-            self._barrier.perform(now, task, machine.stop(reason, host_state.table.live_peers(), task.job_now(now)))
+            self._barrier.perform(
+                now, task, task.machine.stop(reason, host_state.table.live_peers(), task.job_now(now))
+            )
 
     # -- starting a task -------------------------------------------------------------------
 
@@ -268,21 +259,17 @@ class PlacementHandler:
         if not host_state.fetches.record_failure(name, node, timed_out):
             return False
         lacks_checkpoint = host_state.table.is_local(name) and host_state.checkpoint_index.newest(name) is None
-        if lacks_checkpoint:
-            next_source = host_state.fetches.next_source(name, host_state.table.replica_holder(name))
-            if next_source:
-                self.fetch_checkpoint(now, name, next_source)
-                return False
+        if lacks_checkpoint and (source := host_state.fetches.next_source(name, host_state.table.replica_holder(name))):
+            self.fetch_checkpoint(now, name, source)
+            return False
         return self.on_fetch_finished(now, name)
 
     def expire_fetches(self, now: float) -> bool:
         """Give up on the fetches that have timed out. Return whether a task starts now."""
         task_started = False
         for name, node in self._host_state.fetches.timeouts.take_expired(now):
-            self._host_state.problems[name] = f"{node} does not send the latest checkpoint of {name}"
-            self._host_state.mark_report_changed(urgent=True)
-            if self.on_fetch_failed(now, name, node, timed_out=True):
-                task_started = True
+            self._host_state.report_problem(name, f"{node} does not send the latest checkpoint of {name}")
+            task_started |= self.on_fetch_failed(now, name, node, timed_out=True)
         return task_started
 
     def on_fetch_finished(self, now: float, name: str) -> bool:
@@ -330,6 +317,16 @@ class PlacementHandler:
             self.stop_if_requested(now)
         host_state.mark_report_changed(urgent=True)
 
+    def _new_instance(self, now: float, peer: Peer, record: CheckpointRecord | None) -> RunningTask:
+        """Return an instance with the state in the checkpoint, or with the initial one."""
+        host_state = self._host_state
+        if record is None:
+            machine, (host_time, job_time) = host_state.build_machine(peer), host_state.clock_anchor
+        else:
+            machine, host_time, job_time = host_state.codec.decode_machine(record), now, record.job_now
+        rounds, spool = host_state.load_closed_rounds(peer.task, record), Spool(host_state.refs.blobs)
+        return RunningTask(peer, machine, host_time - job_time, host_state.next_epoch(), rounds, spool)
+
     def _restore_task(
         self, now: float, peer: Peer, record: CheckpointRecord | None, previous: RunningTask | None = None
     ) -> None:
@@ -339,32 +336,13 @@ class PlacementHandler:
         """
         host_state = self._host_state
         name = peer.task
-        epoch = host_state.next_epoch()  # numbers this instance, so that events for earlier ones are ignored
         host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
-        spool = Spool(host_state.refs.blobs)
-        has_state = record is not None and record.label >= 0
-        if record is not None and has_state:
-            task = RunningTask(
-                peer,
-                host_state.codec.decode_machine(record),
-                now - record.job_now,
-                epoch,
-                host_state.load_closed_rounds(name, record),
-                spool,
-            )
-            task.wake_at = record.wake_at
+        resumed = record if record is not None and record.label >= 0 else None
+        task = self._new_instance(now, peer, resumed)
+        if resumed is not None:
+            task.wake_at = resumed.wake_at
             if type(task.machine).on_job_changed is not Machine.on_job_changed:
                 task.machine.on_job_changed(host_state.build_machine(peer))
-        else:
-            host_time, job_time = host_state.clock_anchor
-            task = RunningTask(
-                peer,
-                host_state.build_machine(peer),
-                host_time - job_time,
-                epoch,
-                host_state.load_closed_rounds(name, None),
-                spool,
-            )
         host_state.tasks[name] = task
         if previous is not None:
             self._barrier.on_rolled_back(task, record, previous)
@@ -373,21 +351,21 @@ class PlacementHandler:
             task.checkpoint_label = record.label
             host_state.replication.enqueue(record)
         rollback_reason = previous.pending_rollback.why if previous and previous.pending_rollback else ""
-        if record is None or not has_state:
+        if resumed is None:
             host_state.post(name, Started(host_state.table.live_peers(), rollback_reason))
             self._post_tree_changed(name)
             host_state.post_early_events(name)  # what other local tasks sent before this one had started
             return
         # Send the spooled messages again. The older ones are stored in pages, which are blobs beside the record.
-        pages = [host_state.refs.blobs.get(page.digest) for page in record.spool_pages]
+        pages = [host_state.refs.blobs.get(page.digest) for page in resumed.spool_pages]
         paged_sends = [send for page in pages if page is not None for send in host_state.codec.decode_sends(page)]
-        for send in paged_sends + host_state.codec.decode_spool(record):
+        for send in paged_sends + host_state.codec.decode_spool(resumed):
             self._outbound.perform(now, task, send)
-        self._barrier.perform(now, task, host_state.codec.decode_pending_commands(record))
+        self._barrier.perform(now, task, host_state.codec.decode_pending_commands(resumed))
         if task.pending_rollback is not None:
             self.roll_back(now, task)
             return
-        host_state.post(name, Restored(record.label, host_state.table.live_peers(), rollback_reason))
+        host_state.post(name, Restored(resumed.label, host_state.table.live_peers(), rollback_reason))
         self._post_tree_changed(name)
         host_state.count("restored_total")
         host_state.post_early_events(name)
@@ -395,9 +373,4 @@ class PlacementHandler:
 
 def _same_instance(old_peer: Peer, new_peer: Peer | None) -> bool:
     """Whether both entries describe the same instance of the task, and agree on whether it is live."""
-    return (
-        new_peer is not None
-        and (new_peer.node, new_peer.incarnation, new_peer.since)
-        == (old_peer.node, old_peer.incarnation, old_peer.since)
-        and new_peer.live == old_peer.live
-    )
+    return new_peer is not None and instance_id(new_peer) == instance_id(old_peer) and new_peer.live == old_peer.live

@@ -20,7 +20,7 @@ from fog_common.runtime.delivery.ingress_sessions import IngressSessions
 from fog_common.runtime.delivery.recent_blobs import RecentBlobs
 from fog_common.runtime.delivery.unacknowledged import HostOutbox
 from fog_common.runtime.delivery.undelivered import UndeliveredMessages
-from fog_common.runtime.effects import Effect, ReportChanged, WithdrawCompute
+from fog_common.runtime.effects import Compute, Effect, ReportChanged, WithdrawCompute
 from fog_common.runtime.host.task import RunningTask
 from fog_common.runtime.machine import Delivered, Event, Machine, Peer, RoundRecord
 from fog_common.runtime.placement_table import PlacementTable
@@ -290,6 +290,11 @@ class HostState:
 
     # -- tasks -----------------------------------------------------------------------------
 
+    @property
+    def root_task(self) -> RunningTask | None:
+        """The job's root, if it runs here."""
+        return self.tasks.get(self.table.root)
+
     def acknowledge_rounds(self, acked_round: int) -> None:
         """Record that the coordinator has stored the root's rounds up to `acked_round`.
 
@@ -301,7 +306,7 @@ class HostState:
         if self.acked_round == self.acked_round_at_rollback:
             return
         self.acked_round_at_rollback = None
-        if (root := self.tasks.get(self.table.root)) is not None:
+        if (root := self.root_task) is not None:
             root.closed_rounds.acknowledge(self.acked_round)
 
     def load_closed_rounds(self, task: str, record: CheckpointRecord | None) -> ClosedRounds:
@@ -379,6 +384,11 @@ class HostState:
         """Return the address of a node's host according to the current table. The endpoint calls this."""
         return self.table.address_of(node)
 
+    def task_of(self, compute: Compute) -> RunningTask | None:
+        """Return the instance that has requested the op, unless it has been dropped or has rolled back."""
+        task = self.tasks.get(compute.task)
+        return task if task is not None and task.epoch == compute.epoch else None
+
     # -- effects ---------------------------------------------------------------------------
 
     def emit(self, effect: Effect) -> None:
@@ -387,6 +397,10 @@ class HostState:
     def mark_report_changed(self, urgent: bool) -> None:
         """Record that the worker's report has changed. Several changes are merged into one effect."""
         self._report_urgency = urgent or bool(self._report_urgency)
+
+    def report_problem(self, subject: str, text: str) -> None:
+        self.problems[subject] = text
+        self.mark_report_changed(urgent=True)
 
     def take_effects(self) -> list[Effect]:
         if self._report_urgency is not None:
@@ -411,10 +425,7 @@ class HostState:
 
         The wait ends even if the holder does not take the replica, because the coordinator then replaces the holder.
         """
-        if not self.program.replicate_first:
-            return False
-        holder = self.table.replica_holder(name)
-        if not holder:
+        if not (self.program.replicate_first and (holder := self.table.replica_holder(name))):
             return False
         return self.replication.has_unconfirmed(name) or holder in self.replication.refusing_holders(name)
 
@@ -452,7 +463,7 @@ class HostState:
                 violations.append(f"{name}: its spool holds what the root has saved (up to {self.root_safe_label})")
             if task.pending_result is not None and not task.finished:
                 violations.append(f"{name}: has a result and is not finished")
-        newest_epoch = max((task.epoch for task in self.tasks.values()), default=0)
-        if newest_epoch > self._last_epoch or len({task.epoch for task in self.tasks.values()}) != len(self.tasks):
+        epochs = {task.epoch for task in self.tasks.values()}
+        if max(epochs, default=0) > self._last_epoch or len(epochs) != len(self.tasks):
             violations.append("epochs of tasks are not unique")
         return violations

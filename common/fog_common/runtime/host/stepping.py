@@ -77,7 +77,7 @@ class MachineStepper:
         each task that holds such a model answers through a `model_provider`.
         """
         host_state = self._host_state
-        policy = self._host_state.program.collection_policy
+        policy = host_state.program.collection_policy
         try:
             if task.collector is not None:
                 commands: list[Command] | None = task.collector.step(event, task.job_now(now))
@@ -123,12 +123,10 @@ class MachineStepper:
         peer = host_state.table.peers.get(sender)
         node = sender if peer is None else peer.node
         if node != host_state.me.node:
-            host_state.faults_by_node[node] = host_state.faults_by_node.get(node, 0) + 1
-            host_state.problems[node] = (
-                f"{task} dropped {host_state.faults_by_node[node]} messages of {sender} on {node}, "
-                f"the last one because of {reason}"
+            count = host_state.faults_by_node[node] = host_state.faults_by_node.get(node, 0) + 1
+            host_state.report_problem(
+                node, f"{task} dropped {count} messages of {sender} on {node}, the last one because of {reason}"
             )
-            host_state.mark_report_changed(urgent=True)
 
     def _log_error(self, task: RunningTask, event: Event, error: Exception) -> None:
         self._host_state.emit(LogError(f"{type(event).__name__} of {task.peer.task}", error))

@@ -7,7 +7,7 @@ task starts from scratch only if all of them have said that they have no checkpo
 
 from __future__ import annotations
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from fog_common.runtime.delivery.unacknowledged import HostOutbox, MessageKey
 from fog_common.runtime.effects import Fetch
@@ -37,12 +37,9 @@ class CheckpointFetcher:
             return ""
         table_source = table.checkpoint_source(peer.task)
         pending = self._pending.get(peer.task)
-        is_asking_holder = (
-            pending is not None
-            and pending.table_source == table_source
-            and pending.source == table.replica_holder(peer.task)
-        )
-        return pending.source if pending is not None and is_asking_holder else table_source
+        if pending and pending.table_source == table_source and pending.source == table.replica_holder(peer.task):
+            return pending.source
+        return table_source
 
     def fetch(self, now: float, table: PlacementTable, task: str, source: str, after: int | None = None) -> None:
         """Ask the node `source` for the task's newest checkpoint, or for the next one after round or step `after`.
@@ -93,9 +90,7 @@ class CheckpointFetcher:
         if pending is None:
             return True
         other_timed_out = tuple(other for other in pending.timed_out_nodes if other != node)
-        self._pending[task] = structs.replace(
-            pending, timed_out_nodes=(*other_timed_out, node) if timed_out else other_timed_out
-        )
+        pending.timed_out_nodes = (*other_timed_out, node) if timed_out else other_timed_out
         if pending.source == node:
             self.timeouts.end(task)
         return pending.source == node
@@ -124,7 +119,7 @@ class CheckpointFetcher:
             self.end(task)
 
 
-class _PendingFetch(Struct, frozen=True):
+class _PendingFetch(Struct):
     """A fetch that has not been answered yet."""
 
     table_source: str

@@ -72,10 +72,10 @@ class Replication:
 
     def is_arriving(self, task: str, holder: str) -> bool:
         """Whether the holder has part of a replica of the task, and the rest is in flight."""
-        in_flight = [(key, record) for key, record in self._in_flight.items() if record.task == task]
+        endpoint = self._outbox.endpoint
         return any(
-            self._outbox.endpoint.is_pending(key) and self._outbox.endpoint.unacked_bytes(holder, record.digests())
-            for key, record in in_flight
+            record.task == task and endpoint.is_pending(key) and endpoint.unacked_bytes(holder, record.digests())
+            for key, record in self._in_flight.items()
         )
 
     def offer(self, now: float, table: PlacementTable, record: CheckpointRecord, resend: bool = False) -> bool:
@@ -84,27 +84,25 @@ class Replication:
         `resend` cancels a replica in flight, which may have been lost with its receiver when the table changed. Return
         whether the host must wait for the holder's acknowledgement before it treats the checkpoint as safe from loss.
         """
+        task = record.task
+        replica_holder = table.replica_holder(task)
         if not record.is_replicated:
-            confirmed = self._last_replica_at(table.replica_holder(record.task), record.task)
-            if resend or not (confirmed or self.has_unconfirmed(record.task)):
+            if resend or not (self._last_replica_at(replica_holder, task) or self.has_unconfirmed(task)):
                 # The holder may lack the newest anchor, or have one that a rollback has undone.
-                anchor = self._checkpoint_index.newest_anchor(record.task)
-                self.offer(now, table, anchor or empty_record(record.task, record.role), resend)
+                anchor = self._checkpoint_index.newest_anchor(task)
+                self.offer(now, table, anchor or empty_record(task, record.role), resend)
             return False
-        is_repeated = resend and self.has_unconfirmed(record.task)
+        is_repeated = resend and self.has_unconfirmed(task)
         if not is_repeated and self.pacing.skips(table, record):
             return False
-        self._waiting.pop(record.task, None)
+        self._waiting.pop(task, None)
         if resend:
-            self._cancel(record.task)
-        replica_holder = table.replica_holder(record.task)
+            self._cancel(task)
         if not replica_holder:
-            self.timeouts.end(record.task)
+            self.timeouts.end(task)
             return False
-        self._waiting[record.task] = record
-        if not self._send(now, table, record.task):
-            return False
-        return replica_holder not in self.refusing_holders(record.task)
+        self._waiting[task] = record
+        return self._send(now, table, task) and replica_holder not in self.refusing_holders(task)
 
     def on_acked(self, now: float, key: MessageKey, node: str) -> tuple[str, int] | None:
         """Handle an acknowledgement. Return (task, label) if the message was a replica, and None otherwise."""
@@ -131,10 +129,7 @@ class Replication:
         """Queue the full replica after the holder could not apply a delta. Return False if the message was no delta."""
         record = self._in_flight.get(key)
         # Only tasks that offer a smaller state for their replicas (`replica_machine`) send deltas.
-        if record is None or record.replica_machine is None:
-            return False
-        delta_base = self._last_confirmed.pop(record.task, None)
-        if delta_base is None:
+        if record is None or record.replica_machine is None or self._last_confirmed.pop(record.task, None) is None:
             return False
         self._waiting.setdefault(record.task, self._in_flight.pop(key))
         return True
@@ -155,11 +150,7 @@ class Replication:
 
     def send_waiting(self, now: float, table: PlacementTable) -> list[CheckpointRecord]:
         """Send the waiting replicas whose turn has come. Return the checkpoints that cannot be replicated at all."""
-        unsendable = []
-        for task, record in list(self._waiting.items()):
-            if not self._send(now, table, task):
-                unsendable.append(record)
-        return unsendable
+        return [record for task, record in list(self._waiting.items()) if not self._send(now, table, task)]
 
     def drop(self, task: str) -> None:
         """Forget a task that has left this node. Its new host fetches the newest checkpoint."""

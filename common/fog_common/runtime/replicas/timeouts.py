@@ -51,13 +51,10 @@ class ProgressTimeouts:
         """End the waits that have timed out and return their (task, node). Renew those that have made progress."""
         if now < self.next_timer():
             return []
-        due = [
-            (task, node, bytes_before)
-            for task, (node, since, bytes_before) in self._waits.items()
-            if since + TIMEOUT_S <= now
-        ]
         expired = []
-        for task, node, bytes_before in due:
+        for task, (node, since, bytes_before) in list(self._waits.items()):
+            if now < since + TIMEOUT_S:
+                continue
             del self._waits[task]
             if self._progress(task, node) < bytes_before + MIN_PROGRESS_BYTES:
                 expired.append((task, node))

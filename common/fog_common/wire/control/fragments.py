@@ -8,7 +8,6 @@ operator's request are repeated in full until they are confirmed, and a heartbea
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Final
 
 import msgspec
@@ -43,30 +42,28 @@ MIN_PART_BYTES: Final = 1000
 MAX_ID_LENGTH: Final = 100
 
 
-@dataclasses.dataclass(slots=True)
-class _PartialMessage:
+class _PartialMessage(Struct):
     """A message that is being reassembled. Once it is complete, an entry with a `count` of 0 takes its place."""
 
     id: str
     count: int
-    parts: dict[int, bytes] = dataclasses.field(default_factory=dict)
+    parts: dict[int, bytes] = {}
     size: int = 0
 
 
-@dataclasses.dataclass(slots=True)
-class _SenderBuffer:
+class _SenderBuffer(Struct):
     """The messages of one sender, with the newest last, and their total size in bytes.
 
     The key is the kind, which is the last level of the message's topic.
     """
 
-    messages: dict[str, _PartialMessage] = dataclasses.field(default_factory=dict)
+    messages: dict[str, _PartialMessage] = {}
     size: int = 0
 
 
 def min_known_limit(*limits: int) -> int:
     """Return the smallest known limit. A limit of 0 is unknown, and 0 is returned if all are."""
-    return min((limit for limit in limits if limit), default=0)
+    return min(filter(None, limits), default=0)
 
 
 def payload_limit_warning(payload_bytes: int) -> str:
@@ -155,7 +152,6 @@ class ControlCodec:
         self._senders[sender_name] = sender  # keeps the senders in order of their last activity
         partial = sender.messages.get(kind)
         if partial is None or partial.id != part.id:
-            self._remove_message(sender, kind)
             partial = _PartialMessage(part.id, part.count)
         elif not partial.count or partial.parts.get(part.index) == part.data:
             return None  # the message is already complete, or this part is a duplicate
@@ -164,10 +160,9 @@ class ControlCodec:
             raise WireError(
                 f"part {part.index} of {part.count} contradicts another part of the same message", "bad_part"
             )
-        if (size := partial.size + len(part.data)) > MAX_MESSAGE_BYTES:
-            self._remove_message(sender, kind)
-            raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
         self._remove_message(sender, kind)  # it is put back below, as the newest and with its new size
+        if (size := partial.size + len(part.data)) > MAX_MESSAGE_BYTES:
+            raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
         partial.parts[part.index] = part.data
         partial.size = size
         encoded = None

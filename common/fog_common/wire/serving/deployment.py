@@ -543,9 +543,7 @@ class Deployment(Struct, frozen=True):
     @property
     def releases(self) -> tuple[Release, ...]:
         """The releases that the node loads, the most urgent first."""
-        if self.standby is None:
-            return (self.active, *self.other_releases)
-        return (self.active, self.standby, *self.other_releases)
+        return tuple(filter(None, (self.active, self.standby, *self.other_releases)))
 
 
 class ShadowCounts(Struct, frozen=True):
