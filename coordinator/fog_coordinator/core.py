@@ -193,20 +193,9 @@ class Core:
         for name, record in self.node_table.records.items():
             self.broker_users.add_member(name, "device" if record.device else "node")
         self.job_keys = fleet_state.desired_state.job_keys
-        job_rows = (tables or {}).get("jobs", [])
-        all_jobs_read = len(self.job_table) == len(job_rows)
+        all_jobs_read = len(self.job_table) == len((tables or {}).get("jobs", []))
         keep_versions = rules.keep if all_jobs_read else None  # a job that cannot be read may use any version
-        self.registrar = Registrar(
-            self.models,
-            self.job_table,
-            self.node_table,
-            self.files,
-            self.audit,
-            self.operators,
-            effects,
-            keep_versions=keep_versions,
-            on_export=fleet_state.on_export_changed,
-        )
+        self.registrar = Registrar(fleet_state, self.files, self.audit, keep_versions)
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, effects)
@@ -239,6 +228,11 @@ class Core:
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
         """When to recompute the largest message size of each job, after a node has announced a new limit."""
+
+    @property
+    def live_jobs(self) -> list[Job]:
+        """The jobs that have not ended."""
+        return [entry.job for entry in self.job_table.live]
 
     @property
     def storage_problems(self) -> tuple[str, ...]:

@@ -38,7 +38,7 @@ def check_may_submit(core: Core, user: str) -> None:
 
 
 def live_job_named(core: Core, name: str) -> Job | None:
-    return next((entry.job for entry in core.job_table.live if entry.job.name == name), None)
+    return next((job for job in core.live_jobs if job.name == name), None)
 
 
 def find_job(core: Core, user: str, token: str) -> Job | None:

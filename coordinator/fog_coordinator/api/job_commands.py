@@ -72,13 +72,11 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     check_files(job_spec(job_file), core.files)
     if method.serves:
         check_serving_job(job_file, core.job_table, core.models, core.node_table)
-    for live in core.job_table.live:
-        if live.job.name == job_file.name:
-            raise Refused(
-                f"a job named {job_file.name!r} is {live.job.state_words}; "
-                "cancel it, wait for its end, or choose another name"
-            )
-    if len(core.job_table.live) >= MAX_UNENDED_JOBS:
+    if namesake := next((job for job in core.live_jobs if job.name == job_file.name), None):
+        raise Refused(
+            f"a job named {job_file.name!r} is {namesake.state_words}; cancel it, wait for its end, or choose another name"
+        )
+    if len(core.live_jobs) >= MAX_UNENDED_JOBS:
         raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
     if reason := oversize_reason(job_file, method, (), core.node_table):
         raise Refused(reason)

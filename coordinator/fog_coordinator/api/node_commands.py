@@ -55,7 +55,7 @@ def remove(core: Core, now: float, name: str) -> None:
             f"{name} {'is' if node.online else 'may still be'} online; "
             "stop its agent, and remove it once it is shown as offline"
         )
-    for job in (entry.job for entry in core.job_table.live if not entry.job.serves):
+    for job in (job for job in core.live_jobs if not job.serves):
         if name in job.roster or any(
             name in (assignment.node, assignment.checkpoint_source) for assignment in job.assignments
         ):
@@ -163,7 +163,7 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
             raise ConfigError(f"{name!r} is an operator; use `fogctl operator revoke {name}`")
         if name not in core.node_table.records and name not in core.node_table.public_keys:
             require_node(core, name)  # ConfigError if it was never seen either
-        jobs = tuple(entry.job.id for entry in core.job_table.live if entry.job.involves(name))
+        jobs = tuple(job.id for job in core.live_jobs if job.involves(name))
         if core.disk_status.writable:
             core.revoke(now, name, user)
         else:

@@ -58,7 +58,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         draining=node.leaving,
         stopped=node.stopped,
         revoked=node.revoked,
-        jobs=tuple(entry.job.id for entry in core.job_table.live if entry.job.involves(node.node)),
+        jobs=tuple(job.id for job in core.live_jobs if job.involves(node.node)),
         cores=profile.cores,
         memory_bytes=profile.memory_bytes,
         memory_free_bytes=profile.memory_free_bytes,
@@ -184,9 +184,9 @@ def _state_note(core: Core, now: float, node: Node) -> str:
 
 def _matching_tasks(core: Core, name: str, predicate: Callable[[Assignment], bool]) -> list[str]:
     return [
-        f"{assignment.task} of {entry.job.id}"
-        for entry in core.job_table.live
-        for assignment in entry.job.assignment_index.in_order(entry.job.assignment_index.involving(name))
+        f"{assignment.task} of {job.id}"
+        for job in core.live_jobs
+        for assignment in job.assignment_index.in_order(job.assignment_index.involving(name))
         if predicate(assignment)
     ]
 

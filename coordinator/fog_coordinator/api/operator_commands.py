@@ -75,7 +75,7 @@ def _revoke(core: Core, now: float, user: str, name: str) -> RevokedOperator:
     return RevokedOperator(
         name=name,
         repeated=repeated,
-        jobs=tuple(entry.job.id for entry in core.job_table.live if entry.job.user == name),
+        jobs=tuple(job.id for job in core.live_jobs if job.user == name),
         loops=tuple(model for model, loop in core.loops.by_model.items() if loop.user == name and not loop.stopped),
         withdrawn=withdrawn,
     )

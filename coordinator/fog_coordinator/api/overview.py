@@ -37,7 +37,7 @@ def overview(core: Core, now: float) -> FleetOverview:
     """Return the nodes, sorted by name, and the recent jobs, newest first."""
     jobs = [job for job in core.job_table.jobs if job_status.is_recent(job, now)]
     jobs.sort(key=lambda job: -job.order)  # the order of submission
-    live_jobs = {entry.job.id for entry in core.job_table.live}
+    live_jobs = {job.id for job in core.live_jobs}
     return FleetOverview(
         now=now,
         nodes=tuple(_overview_node(live_jobs, node) for node in core.node_table),
@@ -63,7 +63,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
         started_at=core.started_at,
         nodes=len(core.node_table),
         nodes_online=sum(node.online or node.needs_upgrade for node in core.node_table),
-        jobs_active=len(core.job_table.live),
+        jobs_active=len(core.live_jobs),
         denied=core.denied_subscriptions,
         unknown=tuple(
             f"{node.node} {text}" for node in core.node_table for text in core.adoption.describe_unknown_jobs(node)
@@ -109,7 +109,6 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     the model combines several data sources, `sources` has those that add most and least to it.
     """
     history = core.job_table[job.id].history
-    sent = job.sent_bytes()
     round_metrics = [history.metrics_of(number) for number in sorted(history.rounds)[-PLOTTED_ROUNDS:]]
     summary = job_status.summary(core, now, job)
     # If privacy noise gives the accuracy an error bar, that is plotted too.
@@ -117,7 +116,7 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     return OverviewJob(
         **msgspec.structs.asdict(summary),
         recent={name: tuple(metrics.get(name) for metrics in round_metrics) for name in names},
-        bytes=PlaneBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast),
+        bytes=msgspec.convert(job.sent_bytes(), PlaneBytes, from_attributes=True),
         energy_j=job.energy(),
         budgets=tuple(usage.to_api() for usage in job_status.budget_usages(core, job, now)),
         sources=best_and_worst_source(core.job_table[job.id]),

@@ -96,6 +96,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
     chains = choose_chains(now, job, file, method, core.node_table)
     busy_nodes = {} if job.serves else occupied_nodes(core.job_table.jobs, core.rules)
+    disk = disk_requirement(job)
     limit, codecs = modelled_round(job, file, core.node_table)
     return DryRun(
         now=now,
@@ -104,16 +105,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         objective=(file.placement or PlacementSection()).objective,
         automatic=planner.is_automatic(file) or file.topology == "auto",
         rounds=job.rounds,
-        tasks=tuple(
-            PlannedTask(
-                task=assignment.task,
-                role=assignment.role,
-                node=assignment.node,
-                tier=assignment.tier,
-                site=assignment.site,
-            )
-            for assignment in job.assignments
-        ),
+        tasks=msgspec.convert(job.assignments, tuple[PlannedTask, ...], from_attributes=True),
         choice=plan_info(job.plan, job.rounds) if job.plan else None,
         runner_up=plan_info(job.runner_up, job.rounds) if job.runner_up else None,
         with_placement=plan_info(faster_plan, job.rounds) if faster_plan else None,
@@ -132,8 +124,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         notes=choice_notes(job),
         memory_bytes=job.memory_needs or planner.estimate_memory(file, method, blocks),
         chain=chain_of(core, job, file),
-        checkpoint_bytes=disk_requirement(job).checkpoint_bytes,
-        waiting_bytes=disk_requirement(job).update_bytes,
+        checkpoint_bytes=disk.checkpoint_bytes,
+        waiting_bytes=disk.update_bytes,
         tree=explain_tree(job, file, core.node_table),
         replicas=_planned_replicas(job, core.node_table, busy_nodes),
     )

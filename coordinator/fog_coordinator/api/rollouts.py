@@ -81,10 +81,7 @@ def _require_serving_job(core: Core, name: str) -> Job:
 
 def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
     """Return the job that the request names, or else the one that serves its model, or else the only serving job."""
-    if request.job:
-        jobs = [_require_serving_job(core, request.job)]
-    else:
-        jobs = [entry.job for entry in core.job_table.live if entry.job.serves]
+    jobs = [_require_serving_job(core, request.job)] if request.job else [job for job in core.live_jobs if job.serves]
     # `pinned_model` is the (name, version) with which the job was submitted.
     jobs_by_model = {job.pinned_model[0]: job for job in jobs if job.pinned_model is not None}
     if request.model in jobs_by_model or (not request.model and len(jobs_by_model) == 1):

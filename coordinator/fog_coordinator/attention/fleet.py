@@ -39,9 +39,9 @@ _MEND_COORDINATOR: Final = NextStep("Mend it on the coordinator's machine, then 
 def read_attention(core: Core, now: float) -> AttentionList:
     """Return what needs attention, the most severe first."""
     items = [*alarm_items(core, now), *_coordinator_items(core)]
-    for entry in core.job_table.live:
-        if entry.job.serving is not None and entry.job.state == RUNNING:
-            items += ServedModel(core, now, entry.job).items()
+    for job in core.live_jobs:
+        if job.serving and job.state == RUNNING:
+            items += ServedModel(core, now, job).items()
     items += [*_offline_items(core), *_link_items(core, now), *_node_items(core, now), *_recording_items(core)]
     items += [*_lost_disk_items(core, now), *certificate_items(core, now)]
     items += _ca_items(core, now)
@@ -85,7 +85,7 @@ def _ca_items(core: Core, now: float) -> Iterator[AttentionItem]:
 def _offline_items(core: Core) -> Iterator[AttentionItem]:
     """Yield the nodes that are away, except those that an operator has drained or revoked."""
     absent = [node for node in core.node_table if node.state == OFFLINE and not (node.revoked or node.drain)]
-    serving_nodes = {name for entry in core.job_table.live if entry.job.serves for name in entry.job.roster}
+    serving_nodes = {name for job in core.live_jobs if job.serves for name in job.roster}
     for was_stopped in (False, True):
         group = [node for node in absent if node.stopped == was_stopped]
         if not group:
@@ -191,7 +191,7 @@ def _failed_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
 def _waiting_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
     """Yield the jobs that do not go on by themselves. One that is queued behind another does."""
     jobs_by_cause: dict[str, list[Job]] = {}
-    for job in (entry.job for entry in core.job_table.live):
+    for job in core.live_jobs:
         waited_s = now - job.since
         if job.serves and job.state == PAUSED:
             step = NextStep("Resume it when the nodes should answer again.", f"fogctl job resume {job.id}")
