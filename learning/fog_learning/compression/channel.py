@@ -331,8 +331,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
     def record_arrival(self, client: int, seconds: float, update: Ref | None, metrics: Metrics) -> None:
         if self.chooser is not None and update is not None:
             up_bytes = update.size if isinstance(update, Blob) else 0
-            compute_s = metrics.get("busy_s")
-            self.chooser.record_arrival(client, seconds, compute_s, up_bytes)
+            self.chooser.record_arrival(client, seconds, metrics.get("busy_s"), up_bytes)
 
     # -- models ----------------------------------------------------------------------------
 
@@ -468,7 +467,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
 
     def status_note(self, live: Iterable[int] = ()) -> str:
         chooser_lines = self.chooser.status_lines(live) if self.chooser else []
-        return "; ".join(line for line in (*chooser_lines, self.receipts.status_note()) if line)
+        return "; ".join(filter(None, [*chooser_lines, self.receipts.status_note()]))
 
 
 def decode_update_op(

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Handle, Metrics, OpParams, Ref, RunOp, Tag
 from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldModel
@@ -51,14 +52,7 @@ class ReferenceModel(Struct):
 
     def fork(self, scheme: Scheme) -> ReferenceModel:
         """Return a copy with another scheme, to which this one's receivers can switch without a full model."""
-        return ReferenceModel(
-            scheme,
-            self.current,
-            ChangeLog(self.log.model_bytes, dict(self.log.changes)),
-            self.keeps_last_change,
-            self.previous_digest,
-            self.residual_norm,
-        )
+        return replace(self, scheme=scheme, log=ChangeLog(self.log.model_bytes, dict(self.log.changes)))
 
     @property
     def is_exact(self) -> bool:

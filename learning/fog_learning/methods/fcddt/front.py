@@ -40,6 +40,7 @@ from fog_learning.methods.fcddt.messages import (
 )
 from fog_learning.methods.fcddt.micro_batches import Inbox, MicroBatches
 from fog_learning.methods.fcddt.plan import MAX_MICRO_BATCHES, Plan
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 FRONT_WEIGHTS, OPT = Handle("local"), Handle("opt")
 NO_STEP: StepKey = ("", 0, 0)
@@ -183,7 +184,7 @@ class Front(Machine):
             elif piece + 1 < pieces.count or not self.plan.with_sole_front(self.is_sole).takes_local_steps:
                 ops.append(pieces.op("front_backward", kind, piece, refs, params))
             else:
-                refs.update(weights | ({"opt": self.opt} if self.opt else {}))
+                refs.update(weights | present_refs(opt=self.opt))
                 op = pieces.op("front_step", "step", piece, refs, {**params, "total": self.total_labels})
                 self.front_weights, self.opt = FRONT_WEIGHTS, OPT
                 self.examples_since_sync += self.batch_examples

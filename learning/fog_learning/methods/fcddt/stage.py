@@ -39,6 +39,7 @@ from fog_learning.methods.fcddt.messages import (
 )
 from fog_learning.methods.fcddt.micro_batches import WORK, MicroBatches
 from fog_learning.methods.fcddt.plan import Plan
+from fog_learning.protocols.rounds.op_inputs import present_refs
 
 WEIGHTS, OPT = Handle("trunk"), Handle("opt")
 
@@ -165,7 +166,7 @@ class Stage(Machine):
 
     def _update_op(self) -> RunOp:
         assert self.weights is not None and self.micro_batches is not None
-        refs = {"trunk": self.weights, "work": WORK} | ({"opt": self.opt} if self.opt else {})
+        refs = present_refs(trunk=self.weights, work=WORK, opt=self.opt)
         self.completed_steps += 1
         params: OpParams = {"part": self.part, "step": self.completed_steps, "count": self.micro_batches.count}
         self.weights, self.opt, self.loan, self.micro_batches = WEIGHTS, OPT, None, None

@@ -527,10 +527,8 @@ class EntryTask(Machine, kw_only=True):
                 commands.append(self._answer(admitted, result, started_at, now))
             if not isinstance(result, InferRefusal) or result.reason == "failed":
                 self.shadow.offer(admitted)
-        if self.queue.waiting:
-            ids = {admitted.caller.id for admitted, _ in results if admitted.caller.id}
-            if ids:
-                commands += self._answer_queued_duplicates(ids, now)
+        if self.queue.waiting and (ids := {admitted.caller.id for admitted, _ in results if admitted.caller.id}):
+            commands += self._answer_queued_duplicates(ids, now)
         return commands
 
     def _answer_queued_duplicates(self, ids: set[str], now: float) -> list[Command]:

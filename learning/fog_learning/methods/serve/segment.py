@@ -112,10 +112,8 @@ class HelperTask(Machine, kw_only=True):
         if self.queue and not self.running:
             commands.append(self._begin_run())
         # The prober has one estimator for each link that it measures.
-        if self.prober.estimators and self.blocks.is_idle:
-            task = self.prober.due_target(now)
-            if task:
-                commands += [*self.prober.send_ping(task, now), SetTimer(self.prober.timeout_at or now)]
+        if self.prober.estimators and self.blocks.is_idle and (task := self.prober.due_target(now)):
+            commands += [*self.prober.send_ping(task, now), SetTimer(self.prober.timeout_at or now)]
         return commands
 
     def serving(self) -> ServingState:

@@ -730,10 +730,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             wake_times.append(self.readiness_polled_at + RETRY_INTERVAL_S)
         if (backoff_end := self.routes.next_backoff_end(now)) is not None:
             wake_times.append(backoff_end)
-        wake_at = min((time for time in wake_times if time > now), default=None)
-        if wake_at is not None:
-            commands += self._set_timer(wake_at)
-        return commands
+        future_times = [time for time in wake_times if time > now]
+        return commands + self._set_timer(min(future_times)) if future_times else commands
 
 
 def _failure(run: StageOutput) -> InferRefusal:

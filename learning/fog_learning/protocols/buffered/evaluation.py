@@ -112,7 +112,8 @@ class ServerEvaluations(Struct):
 
     def receive_answer(self, slot: int, task: str, answer: EvaluationAnswer) -> list[Command]:
         """Take a trainer's first answer to an open call, and ignore any other."""
-        evaluation = self._answered_evaluation(answer)
+        key = (answer.base.version, answer.base.branch, answer.digest)
+        evaluation = next((each for each in self.pending if _call_key(each.call) == key), None)
         if evaluation is None or slot < evaluation.held_out or slot in evaluation.metrics_by_slot:
             return []
         if answer.needs_full_model:
@@ -125,12 +126,6 @@ class ServerEvaluations(Struct):
         if not answer.metrics:
             evaluation.last_error = f"slot {slot}: {printable(answer.reason, 200)}"
         return []
-
-    def _answered_evaluation(self, answer: EvaluationAnswer) -> OpenEvaluation | None:
-        for evaluation in self.pending:
-            if (evaluation.call.base, evaluation.call.model.digest) == (answer.base, answer.digest):
-                return evaluation
-        return None
 
     def pop_finished(self, round_log: RoundLog, live: Collection[int], now: float) -> list[tuple[int, Metrics]]:
         """Remove the evaluations that wait no longer, and return the round and the pooled metrics of each."""
@@ -157,10 +152,8 @@ class ServerEvaluations(Struct):
                 )
             if self.adaptation and round_number >= round_log.rounds:
                 pooled_metrics = adaptation_metrics(self.adaptation, metrics_by_slot)
-            elif metrics_by_slot:
-                pooled_metrics = federated_metrics(metrics_by_slot, round_log.metrics)
             else:
-                pooled_metrics = {}
+                pooled_metrics = federated_metrics(metrics_by_slot, round_log.metrics) if metrics_by_slot else {}
             results.append((round_number, pooled_metrics))
         return results
 

@@ -14,31 +14,22 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_learning.core.method import Method
-from fog_learning.core.op import Op, codec_flops
+from fog_learning.core.op import codec_flops
+from fog_learning.core.op_table import plain_op
 from fog_learning.protocols.secure.messages import MESSAGES
 
-_OPS_PACKAGE: Final = "fog_learning.protocols.secure.ops"
 OPS: Final = (
-    Op(
-        name="answer_head",
-        function=f"{_OPS_PACKAGE}.member:answer_head",
-        family="average",
-        engine="plain",
+    plain_op(
+        "protocols.secure.ops.member:answer_head",
+        "average",
         log=True,
         secrets=True,
         # The param `masks` is 1 for the answer that masks the update, and 0 for the others, which cost next to nothing.
         # Masking is estimated to cost as much as compressing the model whose size `work` gives.
         flops=lambda work, params: codec_flops(work, params) * float(params["masks"]),
     ),
-    Op(name="add_masked", function=f"{_OPS_PACKAGE}.head:add_masked", family="average", engine="plain"),
-    Op(
-        name="unmask",
-        function=f"{_OPS_PACKAGE}.head:unmask",
-        family="average",
-        engine="plain",
-        secrets=True,
-        flops=codec_flops,
-    ),
+    plain_op("protocols.secure.ops.head:add_masked", "average"),
+    plain_op("protocols.secure.ops.head:unmask", "average", secrets=True, flops=codec_flops),
 )
 
 

@@ -103,18 +103,11 @@ class FlowPlanner(Machine):
     def status_note(self) -> str:
         if self.saved_fraction is None:
             return ""
-        flows = [
-            f"{self._node_name(sender)} sends {fraction:.0%} of its rows to {self._node_name(receiver)}"
-            for (sender, receiver), fraction in self._flows_by_pair()
-        ]
-        return "; ".join([f"the plan for the rows saves {self.saved_fraction:.0%} of their cost", *flows])
-
-    def _flows_by_pair(self) -> list[tuple[tuple[int, int], float]]:
-        flows = []
-        for name, fraction in self.largest_flows.items():
-            sender, _, receiver = name.partition(".")
-            flows.append(((int(sender), int(receiver)), fraction))
-        return flows
+        notes = [f"the plan for the rows saves {self.saved_fraction:.0%} of their cost"]
+        for pair, fraction in self.largest_flows.items():
+            sender, receiver = (self._node_name(int(slot)) for slot in pair.split("."))
+            notes.append(f"{sender} sends {fraction:.0%} of its rows to {receiver}")
+        return "; ".join(notes)
 
     def _node_name(self, slot: int) -> str:
         return self.trainers[slot].node if slot in self.trainers else f"slot {slot}"

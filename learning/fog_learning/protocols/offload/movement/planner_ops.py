@@ -149,15 +149,15 @@ def solve_row_plan(
     plan = cheapest_plan(penalised_problem, within=1e-4)  # at most this fraction dearer than the optimum
     plan = build_plan(problem, plan.moved, plan.discarded)  # price it without the penalty
     total_arrivals = np.maximum(problem.arrivals.sum(axis=0), 1)
-    sent_fractions = []
+    sent_fractions: list[float] = []
     if links:
-        sent_fractions = [float(fraction) for fraction in plan.moved.sum(axis=0) / total_arrivals[problem.senders]]
+        sent_fractions = (plan.moved.sum(axis=0) / total_arrivals[problem.senders]).tolist()
     costs = (plan.process_cost, plan.transfer_cost, plan.error_cost)
     metrics = {"saving": 1.0 - plan.cost / no_movement_plan.cost if no_movement_plan.cost else 0.0}
     for component, cost in zip(COST_COMPONENTS, costs, strict=True):
         metrics[component] = float(cost) / max(1, int(problem.arrivals.sum()))
     metrics["discard"] = float(params["discard"]) * mean_compute_cost
-    discarded_fractions = [float(fraction) for fraction in plan.discarded.sum(axis=0) / total_arrivals]
+    discarded_fractions = (plan.discarded.sum(axis=0) / total_arrivals).tolist()
     return links, sent_fractions, discarded_fractions, metrics
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from itertools import groupby
 from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType, field
@@ -196,7 +197,10 @@ class RowQueue(Struct):
 
     @property
     def generation(self) -> int:
-        return self.lost_trainers[self.slot].generation if self.slot in self.lost_trainers else 0
+        return self._generation_of(self.slot)
+
+    def _generation_of(self, slot: int) -> int:
+        return self.lost_trainers[slot].generation if slot in self.lost_trainers else 0
 
     def step(self, event: Event, checkpoint_label: int) -> list[Command]:
         """Handle an event that concerns the rows. `checkpoint_label` labels the checkpoint, if one is needed.
@@ -427,14 +431,13 @@ class RowQueue(Struct):
         for name in sorted(name for name in refs if name.startswith("to")):
             slot = int(name.removeprefix("to"))
             open_rounds = [sent.transfer.round for sent in self.sent_transfers if sent.receiver == slot]
-            generation = self.lost_trainers[slot].generation if slot in self.lost_trainers else 0
             transfer = RowTransfer(
                 slot=self.slot,
                 round=self.round_number,
                 first_interval=first,
                 last_interval=last,
                 rows=refs[name],
-                generation=generation,
+                generation=self._generation_of(slot),
                 rows_per_interval=metrics.get(f"rows{slot}", 0.0) / (last + 1 - first),
                 oldest_open_round=min([*open_rounds, self.round_number]),
             )
@@ -486,16 +489,17 @@ class RowQueue(Struct):
         self.interval += 1
         is_first_interval = self.interval == (self.round_number - 1) * self.intervals + 1
         is_last_interval = self.interval == self.round_number * self.intervals
-        first = self.rows_by_round[self.round_number].first_interval if is_first_interval else self.interval
+        round_rows = self.rows_by_round[self.round_number]
+        first = round_rows.first_interval if is_first_interval else self.interval
         # Received rows are processed one interval after they arrived at their owner.
         due_portions = {
             key: self.next_intervals[key]
             for key, held in self.held_rows.items()
             if self.next_intervals[key] <= min(held.last_interval, self.interval - 1)
         }
-        refs = {"weights": self.weights, "kept": self.rows_by_round[self.round_number].kept_rows}
+        refs = {"weights": self.weights, "kept": round_rows.kept_rows}
         # An estimate of the number of rows in this op, from the mean rates.
-        rows = self.rows_by_round[self.round_number].rows_per_interval * (self.interval + 1 - first)
+        rows = round_rows.rows_per_interval * (self.interval + 1 - first)
         rows += sum(
             self.held_rows[key].rows_per_interval
             * (min(self.held_rows[key].last_interval, self.interval - 1) + 1 - first_due)
@@ -555,13 +559,9 @@ class RowQueue(Struct):
                 if held.last_interval < self.next_intervals[key] <= expired_interval and key not in still_open
             ]
         )
-        portions_by_owner = {
-            owner: tuple(portion for portion in used if portion.owner == owner)
-            for owner in {portion.owner for portion in used}
-        }
         sends = [
-            Send(self.trainers[owner], RowsUsed(self.slot, portions, self.round_number))
-            for owner, portions in sorted(portions_by_owner.items())
+            Send(self.trainers[owner], RowsUsed(self.slot, tuple(portions), self.round_number))
+            for owner, portions in groupby(used, key=lambda portion: portion.owner)
             if owner in self.trainers
         ]
         return tuple(used), [*sends, *self._report_to_planner(examples)]

@@ -25,6 +25,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet
+from fog_learning.protocols.rounds.op_inputs import present_refs
 from fog_learning.protocols.rounds.reports import BAD_UPDATE
 
 KEEPER_ROLE: Final = "keeper"
@@ -79,7 +80,7 @@ class SampleSharer(Struct):
 
     def training_inputs(self) -> dict[str, Ref]:
         """Return the shared rows as inputs for the op `train`."""
-        return {} if self.shared_rows is None else {"shared": self.shared_rows}
+        return present_refs(shared=self.shared_rows)
 
     def _check_set(self, message: SharedRowSet) -> list[Command]:
         newest_number = self.set_number if self.unchecked_set is None else self.unchecked_set.set_number
