@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from fog_common.wire.data.data_stats import MIN_ROWS, DatasetSummary
+from fog_common.wire.data.data_stats import MIN_ROWS, ColumnSummary, DatasetSummary
 from fog_common.wire.data.table_patterns import ColumnRole, SeriesPattern, TablePatterns
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.choice import Survey
@@ -88,18 +88,20 @@ class TableFacts:
         """Whether all rows of all nodes have the same label."""
         return len(self.words(self.label)) == 1 and all(patterns.leaks is None for patterns in self.patterns)
 
+    def columns(self, name: str) -> list[ColumnSummary]:
+        """Return the column of this name on each node that has it."""
+        return [summary.columns[name] for summary in self.summaries.values() if name in summary.columns]
+
     def is_text(self, name: str) -> bool:
         """Whether a column other than the label holds words on any node."""
-        return any(name in each.columns and each.columns[name].kind == "word" for each in self.summaries.values())
+        return any(column.kind == "word" for column in self.columns(name))
 
     def has_missing(self, names: Sequence[str]) -> bool:
-        columns = (each.columns[name] for each in self.summaries.values() for name in names if name in each.columns)
-        return any(column.missing != 0 for column in columns)
+        return any(column.missing != 0 for name in names for column in self.columns(name))
 
     def words(self, name: str) -> list[str]:
         """Return the values of a column that are common enough for a node to name them."""
-        columns = (summary.columns[name] for summary in self.summaries.values() if name in summary.columns)
-        return list(dict.fromkeys(word for column in columns for word in column.category_counts))
+        return list(dict.fromkeys(word for column in self.columns(name) for word in column.category_counts))
 
 
 def read_table_facts(survey: Survey, label: str, format: TableFormat) -> TableFacts:
@@ -109,14 +111,7 @@ def read_table_facts(survey: Survey, label: str, format: TableFormat) -> TableFa
     """
     summaries = survey.read_table([holding.node for holding in survey.holdings], label, format)
 
-    def reason(node: str) -> str | None:
-        if node not in summaries:
-            return None
-        if summaries[node].problem:
-            return summaries[node].problem
-        if not summaries[node].columns:
-            return f"the table has fewer than {MIN_ROWS} rows; add more"
-        return None
-
-    survey.leave_out(lambda holding: reason(holding.node))
+    too_few = f"the table has fewer than {MIN_ROWS} rows; add more"
+    reasons = {node: summary.problem or ("" if summary.columns else too_few) for node, summary in summaries.items()}
+    survey.leave_out(lambda holding: reasons.get(holding.node))
     return TableFacts({node: summary for node, summary in summaries.items() if summary.patterns})

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.grouping import grouped
 from fog_common.wire.data.name_words import NO_MARKS, faulty_values, is_fault_mark, may_mark_faults, split_words
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
@@ -117,9 +118,8 @@ def _some_machines_measure(facts: TableFacts, name: str) -> bool:
         return False
     if roles := {patterns.roles.get(name, "empty") for patterns in facts.patterns} - {"empty"}:
         return roles <= {"measurement", "category", "constant"} and roles != {"constant"}
-    columns = [summary.columns[name] for summary in facts.summaries.values() if name in summary.columns]
     return any(series.group for series in facts.series) and any(
-        each.kind == "number" and each.moments for each in columns
+        each.kind == "number" and each.moments for each in facts.columns(name)
     )
 
 
@@ -246,9 +246,7 @@ def _marks_faults(facts: TableFacts, name: str) -> bool:
 
 
 def _left_out_text(left_out: dict[str, str]) -> str:
-    names_by_reason: dict[str, list[str]] = {}
-    for name, reason in left_out.items():
-        names_by_reason.setdefault(reason, []).append(name)
+    names_by_reason = grouped((reason, name) for name, reason in left_out.items())
     return "; ".join(
         f"{names_text(names)}, {'which' if len(names) == 1 else 'each of which'} {_REASONS[reason]}"
         for reason, names in names_by_reason.items()

@@ -117,16 +117,19 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
     children_by_parent = _children_by_parent(entries)
     depth: dict[str, int] = {}
     row: dict[str, float] = {}
-    for entry in entries:  # parents come first
-        depth[entry.id] = depth[entry.parent] + 1 if entry.parent in depth else 0
-    leaf_count = 0.0
-    for entry in _post_order(children_by_parent):
-        children = children_by_parent.get(entry.id, [])
-        if children:
-            row[entry.id] = sum(row[child.id] for child in (children[0], children[-1])) / 2
-        else:
-            row[entry.id] = leaf_count
-            leaf_count += 1
+    leaf_count = 0
+
+    def place(entry: TreeEntry, level: int) -> float:
+        """Give each leaf the next row, and any other entry the middle between its outer children. Return that row."""
+        nonlocal leaf_count
+        child_rows = [place(child, level + 1) for child in children_by_parent.get(entry.id, [])]
+        depth[entry.id] = level
+        row[entry.id] = (child_rows[0] + child_rows[-1]) / 2 if child_rows else leaf_count
+        leaf_count += not child_rows
+        return row[entry.id]
+
+    for root in children_by_parent.get(None, []):
+        place(root, 0)
     width = COLUMN_WIDTH * (max(depth.values(), default=0) + 1) + 20
     height = ROW_HEIGHT * max(1.0, leaf_count) + 50
 
@@ -174,17 +177,3 @@ def render_svg(entries: Sequence[TreeEntry], title: str) -> str:
 def escape_svg(text: str) -> str:
     """Escape text, which may come from other nodes, for use in SVG. Control characters are replaced."""
     return escape_html(printable(text))
-
-
-def _post_order(children_by_parent: dict[str | None, list[TreeEntry]]) -> list[TreeEntry]:
-    """Return the entries with children before their parents, and leaves from top to bottom."""
-    ordered: list[TreeEntry] = []
-    stack = [(root, False) for root in children_by_parent.get(None, [])[::-1]]
-    while stack:
-        entry, children_visited = stack.pop()
-        if children_visited:
-            ordered.append(entry)
-        else:
-            stack.append((entry, True))
-            stack += [(child, False) for child in children_by_parent.get(entry.id, [])[::-1]]
-    return ordered

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from fog_common.wire.text import format_duration, printable
+from fog_common.wire.text import format_count, format_duration, printable
 from fogctl.show.answer_csv import box_columns, print_csv
 from fogctl.show.answers import box_text, print_json, until_stopped
 from fogctl.show.output import Output, align_columns, format_number, format_score, write_line
@@ -52,11 +52,10 @@ class FrameSummary:
         }
 
     def lines(self, source: str, are_parts: bool = False) -> list[str]:
-        noun = "frame" if self.frames == 1 else "frames"
         ending = ", until you stopped it" if self.is_interrupted else ""
-        title = f"{self.frames} {noun} from {format_duration(self.last_time_s)} of {source}{ending}"
+        title = f"{format_count(self.frames, 'frame')} from {format_duration(self.last_time_s)} of {source}{ending}"
         if are_parts:
-            title = f"{self.frames} {'part' if self.frames == 1 else 'parts'} in {source}{ending}"
+            title = f"{format_count(self.frames, 'part')} in {source}{ending}"
         shares = [
             (f"  {printable(name)}", str(count), f"{100 * count / self.frames:.1f} %")
             for name, count in self.counts.most_common()
