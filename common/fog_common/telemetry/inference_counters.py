@@ -7,10 +7,11 @@ counters' names come from fixed sets, so that no input of a request can leak int
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Final, Literal, get_args
 
-from fog_common.telemetry.metrics import Samples, add_histogram, bucket_index
+from fog_common.telemetry.metrics import Samples, add_histogram
 
 RequestStage = Literal["queue", "compute", "network"]
 """A part of a request's time on the node.
@@ -78,7 +79,7 @@ def count_request(counters: dict[str, float], reason: str | None = None) -> None
 
 def observe_latency(counters: dict[str, float], stage: RequestStage, seconds: float) -> None:
     """Count the time of one request in a stage."""
-    bucket_counter = BUCKET_COUNTERS[stage][bucket_index(REQUEST_BUCKET_BOUNDS, seconds)]
+    bucket_counter = BUCKET_COUNTERS[stage][bisect_left(REQUEST_BUCKET_BOUNDS, seconds)]
     seconds_counter = SECONDS_COUNTERS[stage]
     counters[bucket_counter] = counters.get(bucket_counter, 0.0) + 1.0
     counters[seconds_counter] = counters.get(seconds_counter, 0.0) + max(0.0, seconds)

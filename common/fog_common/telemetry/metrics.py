@@ -476,14 +476,9 @@ ROUND_BUCKET_BOUNDS: Final = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 1
 ACK_SUM_COUNTER: Final = "ack_seconds"
 
 
-def bucket_index(bounds: tuple[float, ...], value: float) -> int:
-    """Return the index of the smallest bound that is at least `value`, or `len(bounds)` if there is none."""
-    return bisect_left(bounds, value)
-
-
 def ack_counter(value: float) -> str:
     """Return the name of the (non-cumulative) bucket that counts an acknowledgement after `value` seconds."""
-    return ACK_COUNTERS[bucket_index(ACK_BUCKET_BOUNDS, value)]
+    return ACK_COUNTERS[bisect_left(ACK_BUCKET_BOUNDS, value)]
 
 
 ACK_COUNTERS: Final = tuple(f"ack_seconds_le_{bound:g}" for bound in (*ACK_BUCKET_BOUNDS, math.inf))

@@ -17,7 +17,7 @@ from typing import Final
 
 from fog_common.transfer.frame_sizes import window_frames
 from fog_common.transfer.number_sets import set_bits
-from fog_common.transfer.outgoing import BlobFlow, MessageId, OutgoingBlob, OutgoingMessage, Stream
+from fog_common.transfer.outgoing import BlobFlow, MessageId, OutgoingBlob, OutgoingMessage
 from fog_common.wire.byte_counters import ByteUse
 
 QUORUM_FRACTION: Final = 0.75
@@ -223,9 +223,7 @@ class OutgoingBroadcast:
 
     __slots__ = (
         "_pacer",
-        "blobs",
         "has_losses",
-        "has_overflow",
         "id",
         "initial_member_count",
         "inline",
@@ -234,31 +232,20 @@ class OutgoingBroadcast:
         "passes",
         "peers_missing_offer",
         "repair_at",
-        "stream",
         "topic",
         "use",
     )
 
-    def __init__(
-        self,
-        id_: MessageId,
-        stream: Stream,
-        topic: str,
-        blobs: tuple[OutgoingBlob, ...],
-        use: ByteUse,
-        member_count: int,
-    ) -> None:
+    def __init__(self, id_: MessageId, topic: str, use: ByteUse, member_count: int, inline: bool) -> None:
         """Create a broadcast that has no members yet.
 
-        `stream` issues the group's sequence numbers, and `use` is the category under which the bytes are counted.
+        `use` is the category under which the bytes are counted.
         `member_count` is the initial size of the group. It decides whether a lost frame is worth broadcasting again,
         because the members that have left still receive every broadcast.
         """
         self.initial_member_count = member_count
         self.id = id_
-        self.stream = stream
         self.topic = topic
-        self.blobs = blobs
         self.use = use
         self.members: dict[str, OutgoingMessage] = {}
         self.peers_missing_offer: dict[str, None] = {}
@@ -266,10 +253,8 @@ class OutgoingBroadcast:
         self.passes: list[BroadcastPass] = []
         self.offer_due = True
         """Whether the offer has to be broadcast."""
-        self.inline = False
+        self.inline = inline
         """Whether the blobs are small enough to travel inside the offer."""
-        self.has_overflow = False
-        """Whether the last blob holds the parts of the message that did not fit into the offer."""
         self.has_losses = False
         """Whether a loss has been reported, so that the sender soon calls `plan_repairs`."""
         self.repair_at: float | None = None

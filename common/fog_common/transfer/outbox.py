@@ -482,8 +482,6 @@ class Outbox:
                     flow.connection.drop_flow(flow)
             self._offer_again(message)
             if message.broadcast is not None:
-                message.broadcast.blobs = blobs
-                message.broadcast.has_overflow = has_overflow
                 message.broadcast.inline = inline
         self.release(blob for blob in old_blobs if blob not in blobs)
 

@@ -165,8 +165,6 @@ class BroadcastLike(Protocol):
 
     id: MessageId
     offer_due: bool
-    blobs: tuple[OutgoingBlob, ...]
-    has_overflow: bool
     inline: bool
 
     def record_missing_offer(self, peer: str) -> None: ...
@@ -382,6 +380,8 @@ class OutgoingMessage:
         key: Hashable,
         content: MessageContent,
         blobs: tuple[OutgoingBlob, ...],
+        has_overflow: bool,
+        inline: bool,
     ) -> None:
         self.connection = connection
         self.stream = stream
@@ -390,10 +390,10 @@ class OutgoingMessage:
         """The caller's name for the message, under which its outcome is reported."""
         self.content = content
         self.blobs = blobs
-        self.has_overflow = False
+        self.has_overflow = has_overflow
         """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
         self.broadcast: BroadcastLike | None = None
-        self.inline = False
+        self.inline = inline
         """Whether the blobs are small enough to travel inside the offer, so that they need no flows."""
         self.flows: list[BlobFlow] = []
         self.offer_received = False

@@ -78,11 +78,10 @@ class Sender:
         blobs, has_overflow = outbox.pack(content)
         connection = outbox.connection_to(to)
         message_id = ("", connection.stream.next_seq())
-        message = OutgoingMessage(connection, connection.stream, message_id, key, content, blobs)
-        message.has_overflow = has_overflow
-        message.inline = defer_s <= 0.0 and outbox.fits_inline(
+        inline = defer_s <= 0.0 and outbox.fits_inline(
             content, blobs, has_overflow, connection.peer_info.down_bytes_per_s
         )
+        message = OutgoingMessage(connection, connection.stream, message_id, key, content, blobs, has_overflow, inline)
         outbox.add(message)
         # A flow's `ref_count` is the number of messages that need it, so 1 means that it is new.
         for flow in message.flows:
@@ -113,18 +112,16 @@ class Sender:
         outbox = self.outbox
         blobs, has_overflow = outbox.pack(content)
         stream = outbox.stream(stream_name)
-        broadcast = OutgoingBroadcast((stream_name, stream.next_seq()), stream, topic, blobs, content.use, len(members))
+        message_id = (stream_name, stream.next_seq())
         member_rates = (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)
         slowest_rate = min(filter(None, member_rates), default=0)  # a rate of 0 stands for a fast link
-        broadcast.has_overflow = has_overflow
-        broadcast.inline = outbox.fits_inline(content, blobs, has_overflow, slowest_rate)
-        passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not broadcast.inline}
+        inline = outbox.fits_inline(content, blobs, has_overflow, slowest_rate)
+        broadcast = OutgoingBroadcast(message_id, topic, content.use, len(members), inline)
+        passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not inline}
         for to in members:
             connection = outbox.connection_to(to)
-            message = OutgoingMessage(connection, stream, broadcast.id, key, content, blobs)
+            message = OutgoingMessage(connection, stream, message_id, key, content, blobs, has_overflow, inline)
             message.broadcast = broadcast
-            message.has_overflow = has_overflow
-            message.inline = broadcast.inline
             outbox.add(message)
             broadcast.members[connection.peer] = message
             for flow in message.flows:
@@ -404,7 +401,7 @@ class Sender:
         self.outbox.fit_inline(message)
         self._record_offer(now, message)
         frame = self._encode_offer(
-            message, message.content, any(flow.ask_first for flow in message.flows), connection.peer
+            message, message.inline, any(flow.ask_first for flow in message.flows), connection.peer
         )
         self.outbox.outputs.append(
             PublishFrame(connection.topic, frame, connection.plane, message.content.use, _inline_tensor_bytes(message))
@@ -434,19 +431,17 @@ class Sender:
                 self.outbox.ready_connections[message.connection.peer] = message.connection
         first_message = next(iter(broadcast.members.values()))
         ask_first = any(flow.ask_first for message in broadcast.members.values() for flow in message.flows)
-        frame = self._encode_offer(broadcast, first_message.content, ask_first)
+        frame = self._encode_offer(first_message, broadcast.inline, ask_first)
         self.outbox.outputs.append(
             PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first_message))
         )
 
-    def _encode_offer(
-        self, message: OutgoingMessage | OutgoingBroadcast, content: MessageContent, ask_first: bool, node: str = ""
-    ) -> bytearray:
+    def _encode_offer(self, message: OutgoingMessage, inline: bool, ask_first: bool, node: str = "") -> bytearray:
         """Encode an offer for `node`, or for a broadcast if that is empty."""
         outbox = self.outbox
         stream_name, seq = message.id
-        blobs = message.blobs
-        inline_flags = [message.inline or not blob.size for blob in blobs]
+        content, blobs = message.content, message.blobs
+        inline_flags = [inline or not blob.size for blob in blobs]
         offer = Offer(
             incarnation=self._incarnation,
             view=outbox.view,

@@ -10,6 +10,7 @@ version of a job's placement.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -40,7 +41,6 @@ from fog_common.telemetry.metrics import (
     add_node_samples,
     add_sample,
     add_worker_samples,
-    bucket_index,
     codec_gauge,
     refused_counter,
 )
@@ -422,7 +422,7 @@ class MetricsExporter:
             return
         for closed_round in history.rounds_after(last_timed):
             if (seconds := _round_duration_s(history, closed_round.record.round)) is not None:
-                self._round_buckets[bucket_index(ROUND_BUCKET_BOUNDS, seconds)] += 1.0
+                self._round_buckets[bisect_left(ROUND_BUCKET_BOUNDS, seconds)] += 1.0
                 self._round_sum_s += seconds
         self._last_timed_round[order] = history.newest_round
 

@@ -64,9 +64,10 @@ class OutboundRouter:
                 task.spool.remove(send)  # the root's checkpoint came to cover it while it was held back
                 return
             send = self.add_to_spool(task, send)
-        peer = host_state.table.peers.get(send.to)
-        if host_state.table.is_ingress(send.to):
-            address = host_state.table.address_of(send.to)
+        table = host_state.table
+        peer = table.peers.get(send.to)
+        if table.is_ingress(send.to):
+            address = table.address_of(send.to)
             # `prepare_reply` drops the earlier replies that this one supersedes, and is False if the client has gone.
             if address is not None and host_state.sessions.prepare_reply(send.to):
                 self._send_remote(now, name, self._with_blobs(name, send), address)
@@ -85,7 +86,7 @@ class OutboundRouter:
         if send.keep is not None and task.spool.mark_ready(with_blobs):
             self.send_spooled(now, task, send.to)
         else:
-            self._send_remote(now, name, with_blobs, host_state.table.address(peer))
+            self._send_remote(now, name, with_blobs, table.address(peer))
 
     def _with_blobs(self, name: str, send: Send) -> Send:
         """Return a message of the task `name` with its handles replaced by blobs.

@@ -41,19 +41,18 @@ class DatasetContents(Struct, frozen=True):
     @property
     def text(self) -> str:
         """The description as one line for the user."""
-        if self.problem:
-            return "; ".join((f"{self.name}: {self.problem}", *self.notes))
+        return "; ".join((f"{self.name}: {self.problem or self._summary()}", *self.notes))
+
+    def _summary(self) -> str:
         counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items())
         if self.classes > len(self.counts):
             counts += " …"
         if self.has_boxes:
             photos = f"{self.rows} training and {self.test_rows} test photos with boxes, {self.classes} classes"
-            return "; ".join((f"{self.name}: {photos}" + (f" (boxes of {counts})" if self.counts else ""), *self.notes))
+            return f"{photos} (boxes of {counts})" if self.counts else photos
         has_more_columns = len(self.shape) == 1 and self.shape[0] > len(self.columns)
         ellipsis = " …" if has_more_columns else ""
         columns = f", columns {', '.join(self.columns)}{ellipsis}" if self.columns else ""
         rows = f"{self.rows} training and {self.test_rows} test samples"
-        summary = f"{self.name}: {rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
-        if self.counts:
-            summary += f" ({counts})"
-        return "; ".join((summary, *self.notes))
+        summary = f"{rows}, shape {list(self.shape)}{columns}, {self.classes} classes"
+        return f"{summary} ({counts})" if self.counts else summary
