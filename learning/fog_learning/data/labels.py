@@ -88,14 +88,9 @@ def _parse_float(text: str) -> float | None:
 
 def natural_sort_key(name: str) -> tuple[Any, ...]:
     """Return a sort key that orders digits by their value, so that t2 comes before t10."""
-    key: list[tuple[Any, ...]] = []
-    for index, piece in enumerate(re.split(r"([0-9]+)", name)):
-        if index % 2 == 0:  # the pieces alternate between text and digits
-            key.append((piece,))
-        else:
-            digits = piece.lstrip("0")
-            key.append((len(digits), digits))
-    return tuple(key), name
+    pieces: list[Any] = re.split(r"([0-9]+)", name)  # they alternate between text and digits
+    pieces[1::2] = [(len(digits.lstrip("0")), digits.lstrip("0")) for digits in pieces[1::2]]
+    return tuple(pieces), name
 
 
 def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:

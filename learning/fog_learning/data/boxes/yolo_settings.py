@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -43,19 +44,15 @@ def read_settings(folder: BoxFolder) -> list[YoloSettings]:
 def nearest_settings(folder: BoxFolder, all_settings: list[YoloSettings], label_file: Path) -> YoloSettings | None:
     """Return the names that apply to a label file, since labelImg numbers the classes of each folder on its own."""
     distances = [
-        (-shared_depth(settings.source, label_file), len(settings.source.parts), index)
-        for index, settings in enumerate(all_settings)
+        ((-shared_depth(settings.source, label_file), len(settings.source.parts)), settings)
+        for settings in all_settings
         if settings.names
     ]
     if not distances:
         return None
-    best = min(distances)
-    nearest = all_settings[best[2]]
-    for depth, length, index in distances:
-        other = all_settings[index]
-        is_rival = (depth, length) == best[:2] or (
-            other.paths_by_key and label_file.is_relative_to(other.source.parent)
-        )
+    best, nearest = min(distances, key=itemgetter(0))
+    for distance, other in distances:
+        is_rival = distance == best or (other.paths_by_key and label_file.is_relative_to(other.source.parent))
         if is_rival and other.names != nearest.names:
             folder.note(
                 f"the class names are those of {folder.shown(nearest.source)}, "

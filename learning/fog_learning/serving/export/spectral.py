@@ -6,7 +6,7 @@ show in the logarithms of the faint bands. It also keeps the conversions to floa
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from onnx import TensorProto
@@ -17,12 +17,11 @@ from fog_learning.models.spectral_layout import RANGES, VARIANCE_FLOOR, Spectral
 from fog_learning.serving.export.graph import GraphWriter
 
 
-class _Steps:
+class _Steps(NamedTuple):
     """Adds the nodes and constants of one layer, and numbers them."""
 
-    def __init__(self, writer: GraphWriter, name: str) -> None:
-        self.writer = writer
-        self.name = name
+    writer: GraphWriter
+    name: str
 
     def node(self, op: str, *inputs: str, **attributes: Any) -> str:
         return self.writer.node(op, inputs, f"{self.name}.{op.lower()}.{len(self.writer.graph.node)}", **attributes)

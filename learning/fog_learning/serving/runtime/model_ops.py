@@ -60,17 +60,6 @@ _loading: Final = threading.Lock()
 """The jobs of a process load one at a time, so that their peaks of memory do not add up."""
 
 
-def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
-    """Check a model file against its digest, open it, and run the self-test.
-
-    The argument is a Release, the version of the model that this node must run. Its `export` describes the ONNX file,
-    which is stored as `export.whole`. `params` limits the rows (`max_batch`) and the memory (`run_bytes`) of one run.
-    The result is an error message, or an empty string on success.
-    """
-    with loading_alone():
-        return _load(backend, inputs, params)
-
-
 @contextmanager
 def loading_alone() -> Iterator[None]:
     with _loading:
@@ -79,7 +68,14 @@ def loading_alone() -> Iterator[None]:
         return_freed_memory()
 
 
-def _load(backend: SessionBackend, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
+@loading_alone()
+def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
+    """Check a model file against its digest, open it, and run the self-test.
+
+    The argument is a Release, the version of the model that this node must run. Its `export` describes the ONNX file,
+    which is stored as `export.whole`. `params` limits the rows (`max_batch`) and the memory (`run_bytes`) of one run.
+    The result is an error message, or an empty string on success.
+    """
     release: Release = inputs["argument"]
     error_prefix = "the file does not load: "
     source = GraphSource(
@@ -283,17 +279,14 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     first_runs = [_try_answer(session, request, compares_boxes, bool(compares_verdicts)) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
     if old is None or new is None:
-        both_failed = old is None and new is None
         result = ShadowResult(
-            agreed=1.0 if both_failed else 0.0,
+            agreed=float(old is None and new is None),
             active_s=None if old is None else 0.0,
             standby_s=None if new is None else 0.0,
         )
         return {"result": result}, {}
     timing_pairs: list[list[float]] = []
-    while len(timing_pairs) < MAX_TIMED_PAIRS:
-        if len(timing_pairs) >= 2 and sum(map(sum, timing_pairs)) >= TIMING_BUDGET_S:
-            break
+    while len(timing_pairs) < (MAX_TIMED_PAIRS if sum(map(sum, timing_pairs)) < TIMING_BUDGET_S else 2):
         seconds = [session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)]
         timing_pairs.append(seconds[::order])
     active_s, standby_s = map(min, zip(*timing_pairs, strict=True))
