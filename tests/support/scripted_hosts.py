@@ -29,6 +29,7 @@ from fog_common.transfer.messages import Address, MessageArrived, MessageContent
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_sim.disk import JobDisk
+from fog_testkit.host_invariants import violated_invariants
 
 
 class TextMessage(Struct, frozen=True, tag="puppets.Word"):
@@ -251,7 +252,7 @@ class ScriptedHosts:
                             self._route_frame(node, topics.parse(topic), bytes(payload))
                         case _:
                             pass
-                assert host.validate() == [], list(host.recent_events())
+                assert violated_invariants(host) == [], list(host.recent_events())
             for sender in self.external_senders.values():
                 for topic, payload in sender.take(self.now):
                     progressed = True

@@ -18,6 +18,7 @@ from fog_common.wire.control.messages import Placement
 from fog_learning.core.registry import method_of
 from fog_sim.faults import Fault
 from fog_sim.world import Simulation
+from fog_testkit.host_invariants import violated_invariants
 
 MAX_BACKLOG: Final = 128
 """The most messages and events that may wait in one host."""
@@ -158,7 +159,7 @@ class Inspector:
                 self._record_gone_tasks(host.table.placement)
                 blob_bytes = host.refs.blobs.size_bytes
                 backlog = host.backlog
-                for violation in host.validate():
+                for violation in violated_invariants(host):
                     self.host_violations[violation] = f"{node.name}: {violation}"
                 if blob_bytes > self.max_bytes or backlog > MAX_BACKLOG:
                     self.host_violations[node.name] = (

@@ -111,7 +111,7 @@ class Host:
     4. *Dropped.* A table has moved or removed the task. Its ops and messages are cancelled, and its checkpoints stay on
        the disk.
 
-    Invariants, of which `validate` checks several:
+    Invariants, of which `fog_testkit.host_invariants` checks several:
 
     - A task runs here only while the table assigns it to this node, and the table's view never decreases.
     - Events and op results of an earlier epoch never reach the machine.
@@ -483,10 +483,6 @@ class Host:
     def recent_events(self, task: str = "") -> Iterator[str]:
         """Return log lines about the recent events of one task, or of all tasks."""
         return self.event_log.format_lines(task)
-
-    def validate(self) -> list[str]:
-        """Return a line for each violated invariant. Between two handlers the list must be empty."""
-        return self._host_state.validate()
 
     # -- event loop ------------------------------------------------------------------------
 

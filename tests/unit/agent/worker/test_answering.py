@@ -21,6 +21,7 @@ from fog_common.files.folder import FolderFileStore
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.devices import DeviceTable
 from fog_learning.serving.inference.session import ModelSession
+from fog_testkit.host_invariants import violated_invariants
 from fog_testkit.standins.sessions import StandinSessions
 from support.entry import SIGNATURE, ManualWorker, desired_job, request
 
@@ -124,7 +125,7 @@ def test_a_request_that_runs_at_once_is_answered_counted_and_sampled_like_any_ot
     assert running.ask(at_once, version=7).result(0).reason == "not_found"
     with running.worker._core_lock:
         assert host.counters["requests"] == 3 and len(host.take_request_sample(0).requests(1)) == 2
-        assert not host.validate()
+        assert not violated_invariants(host)
 
     monkeypatch.setattr(StandinSessions, "run", lambda *arguments: 1 / 0)
     failing = running.ask(at_once)

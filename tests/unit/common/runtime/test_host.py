@@ -16,6 +16,7 @@ from fog_common.runtime.machine import (
     SetTimer,
 )
 from fog_common.transfer.messages import TransferLimits
+from fog_testkit.host_invariants import violated_invariants
 from support.scripted_hosts import ScriptedHosts, TextMessage, gone_peer, moved_peer, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")
@@ -310,6 +311,6 @@ def test_validate_reports_a_spool_that_was_not_trimmed():
     net = scripted_hosts(leaf={"Started": [Send("root", TextMessage("one"), keep=1)]})
     net.publish_placement()
     host = net.hosts["m"]
-    assert host.validate() == []
+    assert violated_invariants(host) == []
     host._host_state.root_safe_label = 4
-    assert host.validate() == ["leaf: its spool holds what the root has saved (up to 4)"]
+    assert violated_invariants(host) == ["leaf: its spool holds what the root has saved (up to 4)"]
