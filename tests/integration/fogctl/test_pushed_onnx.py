@@ -230,7 +230,7 @@ def test_a_classifier_of_scikit_learn_gives_names_probabilities_and_accuracy(
     assert served.python(ROWS).labels == served.http(ROWS)["class"] == names
     assert served.http(ROWS, outputs=[{"name": "class"}]) == {"class": names}
     assert (
-        model_metadata(ServedVersions("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1]["name"]
+        model_metadata(ServedVersions("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1].name
         == "class"
     )
     assert bool(served.notes) == (metadata == {"classes": NAMES[::-1]})

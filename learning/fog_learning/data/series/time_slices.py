@@ -215,7 +215,7 @@ class _TimeOrder:
 def _positions(source: TableFiles, names: Sequence[str]) -> list[int]:
     positions = all_column_positions(source.names)
     folded = {name.casefold(): position for name, position in positions.items()}
-    return [positions[name] if name in positions else folded[name.casefold()] for name in names if name]
+    return [positions.get(name, folded[name.casefold()]) for name in names if name and name.casefold() in folded]
 
 
 def _times(part: TableFiles, windowing: Windowing, conventions: TableConventions) -> Array:

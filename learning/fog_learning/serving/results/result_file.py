@@ -24,6 +24,7 @@ from fog_common.system.bounded_reads import check_size, read_at_most
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
 from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.text import path_argument
 from fog_learning.core import model_card_v1
 from fog_learning.core.model_card import (
     MODELS_ON_NODES_HINT,
@@ -89,7 +90,9 @@ def read_result(
     except OSError as error:
         # A job without shared weights may have no such file, but only the folder of its personalised models.
         if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
-            remedy = f"; to get a trained model's file, run `fogctl job result {path} --out .`" * is_id(str(path))
+            remedy = f"; to get a trained model's file, run `fogctl job result {path_argument(path)} --out .`" * is_id(
+                str(path)
+            )
             raise ConfigError(f"{path} cannot be read: {error.strerror}{remedy}") from None
     else:
         card = read_result_card(path, content, supplied)

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from fog_agent.shared.source_config import SensorTopics, SiteBroker, SourceConfig
-from fog_agent.sources import sensor as sensor_module
 from fog_agent.sources.opening import open_source
 from fog_agent.sources.sensor import inbox as sensor_inbox
+from fog_agent.sources.sensor import source as sensor_module
 from fog_agent.sources.sensor.messages import MESSAGE_OVERHEAD_BYTES
 from fog_agent.sources.sensor.source import Sensor
 from fog_common.bus.base import Connected, Disconnected, Received

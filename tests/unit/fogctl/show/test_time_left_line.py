@@ -58,11 +58,15 @@ def test_predict_reports_its_rows_unless_json_is_asked_for(
 ) -> None:
     reports = []
     monkeypatch.setattr("fogctl.session.TimeLeftLine", lambda: reports.append)
-    np.save(tmp_path / "rows.npy", np.full((600, 2), 1e8))
+    np.save(tmp_path / "rows.npy", np.full((5000, 2), 1e8))
     arguments = ("predict", write_result(tmp_path), str(tmp_path / "rows.npy"))
     assert run(capsys, *arguments, "--json")[0] == 0 and not reports
     assert run(capsys, *arguments)[0] == 0
-    assert reports == [Progress("predicting", 0, 600, "samples"), Progress("predicting", 512, 600, "samples"), None]
+    assert reports == [
+        Progress("predicting", 4096, 5000, "samples"),
+        Progress("predicting", 5000, 5000, "samples"),
+        None,
+    ]
 
 
 def test_an_upload_reports_what_the_coordinator_has() -> None:

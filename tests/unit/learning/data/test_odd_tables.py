@@ -48,7 +48,7 @@ def test_a_word_that_the_model_knows_is_not_missing(file: Path):
     inputs = load_prediction_inputs(
         file, LoadOptions(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))]
     )
-    assert (inputs.x.tolist(), inputs.notes) == ([[0, 1], [1, 0]], ())
+    assert (inputs.raw_columns[0].words, inputs.notes) == (("NA", "EU"), ())
 
 
 def test_an_empty_label_stays_missing(file: Path):
