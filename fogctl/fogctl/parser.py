@@ -13,7 +13,6 @@ from typer.core import TyperCommand, TyperGroup
 from typer.models import CommandInfo
 
 from fog_common.cli.conversions import LightGroup
-from fog_common.cli.error_exit import UsageError, usage_error
 from fog_common.compat.version import version
 from fogctl import help_pages
 from fogctl.command_table import COMMANDS, DESCRIPTION, EXIT_CODES, Command, overview
@@ -59,6 +58,8 @@ class _Group(LightGroup):
             return super().resolve_command(ctx, args)
         names = " or ".join(f"`{ctx.command_path} {name}`" for name in self._suggestions(word.lower()))
         advice = f"did you mean {names}?" if names else f"see `{ctx.command_path} --help`"
+        from fog_common.cli.error_exit import UsageError
+
         raise UsageError(f"{ctx.command_path} has no command {word!r}; {advice}")
 
     def _suggestions(self, word: str) -> list[str]:
@@ -194,6 +195,7 @@ def parse_and_run(arguments: list[str]) -> int:
     except typer.Exit as exit_signal:
         return exit_signal.exit_code
     except Exception as error:
+        from fog_common.cli.error_exit import usage_error
         from fogctl.show.output import Output
 
         if (mistake := usage_error(error, "fogctl")) is None:
