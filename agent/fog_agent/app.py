@@ -51,9 +51,6 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = ()) -> int:
     """Run the daemon until SIGTERM, and return its exit code.
 
     `AgentCore` makes the decisions, `AgentMessaging` encodes its messages, and `Daemon` does the I/O.
-
-    Args:
-        config_warnings: Warnings about the configuration file, which are logged.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")
     from fog_common.bus.mqtt import MqttBus

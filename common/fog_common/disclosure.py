@@ -77,7 +77,6 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
     `Refused` (a policy or a missing permission forbids a request) are public.
 
     Args:
-        error: Any exception.
         reads_rows: False if the code that raised it has no access to rows. A text without a declaration is then public.
     """
     if len(error.args) == 1 and isinstance(error.args[0], Problem):

@@ -1,10 +1,9 @@
 """The coordinator as a pure state machine: events go in, effects come out, and the time is an argument.
 
-The coordinator tracks all nodes (the fleet), jobs and models, and decides where jobs run. The package `shell` runs this
-module against a real broker and disk, and the simulator runs it in virtual time. Either one calls a handler, and then
-performs the *effects* (journal writes, messages to send) that `take_effects()` returns, in order. A `JournalRecord`
-must be durable before the messages that follow it are sent. `on_timer(now)` must be called when the time `next_timer()`
-is reached.
+The package `shell` runs this module against a real broker and disk, and the simulator runs it in virtual time. Either
+one calls a handler, and then performs the *effects* (journal writes, messages to send) that `take_effects()` returns,
+in order. A `JournalRecord` must be durable before the messages that follow it are sent. `on_timer(now)` must be called
+when the time `next_timer()` is reached.
 
 `now` is in seconds of a clock that never goes back, not even across restarts. Dates come from `Core.wall_clock`.
 Operators' requests are answered one layer up, by `fog_coordinator.messaging.request_dispatch`.
@@ -91,11 +90,11 @@ class Core:
     The `on_…` methods handle events from nodes, the broker and timers. The methods in the section "requests" make the
     changes that `api/` has already validated.
 
-    **State.** `FleetState` holds all nodes, jobs and models, and the queue of effects. The *journal* is their durable
-    copy, and a *row* is one record in it. A job consists of *tasks*, such as one server and several trainers. Its
-    *table* (its placement) says which task runs on which node, and its *view* is a number that rises whenever the table
-    changes. Its *roster* lists the nodes that hold its data. An `entry` is a job together with its round history and
-    its log. Each node is sent a `Desired` message with everything that it should run.
+    **State.** `FleetState` holds all nodes, jobs and models, and the queue of effects. A job consists of *tasks*, such
+    as one server and several trainers. Its *table* (its placement) says which task runs on which node, and its *view*
+    is a number that rises whenever the table changes. Its *roster* lists the nodes that hold its data. An `entry` is a
+    job together with its round history and its log. Each node is sent a `Desired` message with everything that it
+    should run.
 
     **Phases of a job.**
 
@@ -137,10 +136,7 @@ class Core:
 
         Args:
             nonce: A value that identifies this process of the coordinator.
-            tables: The rows of the journal, by the name of their database table.
-            rules: Timeouts and limits.
             check: Parses and validates a job's spec. The default is `admission.parse_job_spec`.
-            version: The version of this program.
             secret: The key for the MACs that authenticate the job tables that nodes are sent.
             nodes: Each node's tier (edge, cloud …), site and rights, as the configuration file sets them.
             operators: The operators of the configuration file, with their roles.
@@ -391,7 +387,6 @@ class Core:
         """Check an expected result against its job, and fail the job if the result is invalid.
 
         Args:
-            now: The coordinator's time.
             result: What the root task has delivered.
             models: The delivered weights by round, as `result_checks.result_problem` takes them.
             reason: A problem that the caller has already found.
@@ -428,8 +423,6 @@ class Core:
         """End a job with the result of its root task. The weights and files must be stored already.
 
         Args:
-            now: The coordinator's time.
-            job: The job's name.
             metrics: The final metrics. Values that are not finite are dropped.
             digest: The digest of the final weights, or '' if there are none.
             reason: Why the root task has failed, or '' if it has succeeded.

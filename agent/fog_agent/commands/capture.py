@@ -1,8 +1,7 @@
 """`fog-agent capture` lists, labels and erases the inference requests that a node has captured.
 
 A node that serves a model may keep some of the examples in its requests, so that they can be labelled and trained on.
-Each model has one store, in which a `CapturedRow` is one example. The command works directly on the stores in the
-agent's state folder, whether or not the agent is running.
+The command works directly on the stores in the agent's state folder, whether or not the agent is running.
 """
 
 from __future__ import annotations

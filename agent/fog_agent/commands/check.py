@@ -153,10 +153,7 @@ def _check_weights(config: AgentConfig) -> list[str]:
 
 
 def _check_workers(config: AgentConfig) -> str:
-    """Check what the workers need: memory, the allowed modules, the spawner and torch.
-
-    A warm spawner is a process that has already imported torch, and from which workers are forked.
-    """
+    """Check what the workers need: memory, the allowed modules, the spawner and torch."""
     total, _ = machine_memory()
     if total > 0 and config.memory_mb * 1_000_000 > total:
         raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")

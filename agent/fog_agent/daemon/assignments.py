@@ -22,7 +22,6 @@ from fog_common.wire.serving.deployment import Release
 from fog_common.wire.serving.devices import DeviceTable
 
 WRITE_RETRY_S: Final = 30.0
-"""The delay before a failed write is retried."""
 
 
 class StoredAssignments(Struct, frozen=True):

@@ -202,7 +202,6 @@ class AgentCore:
             limits: The settings from the agent's configuration, including its owner's policy on what the node may do.
             incarnations: For each job, the highest incarnation that was ever started here.
             seed: The seed for the jitter of timers.
-            now: The time at which the agent started.
             submitted: For each job name, the submission time of the job whose files are on this node.
             files: Opens the node's file store when a job first needs a file. With None, files are kept in memory.
         """
@@ -752,7 +751,6 @@ class AgentCore:
 
     @property
     def _desired_jobs(self) -> dict[str, DesiredJob]:
-        """The jobs that should run here."""
         return {name: supervised.desired for name, supervised in self.jobs.items() if supervised.desired is not None}
 
     def _override_desired(self, desired_jobs: dict[str, DesiredJob], now: float) -> None:
@@ -783,7 +781,6 @@ class AgentCore:
             supervisor.file_cache.set_suspension(now, supervisor.disk_refusal or supervisor.monthly_limit_refusal)
 
     def _has_release_files(self, release: Release) -> bool:
-        """Whether the node has downloaded all files of this version of a served model."""
         file_cache = self._supervisor.file_cache
         return file_cache is not None and all(map(file_cache.has, release.files))
 
@@ -869,7 +866,6 @@ class AgentCore:
             )
 
     def _announce(self, now: float) -> None:
-        """Send the announcement, followed by the presence message and a heartbeat."""
         if self.draining:
             self._effects.append(SendControl(Goodbye(self.node, self.nonce)))
         tables = tuple(

@@ -1,7 +1,6 @@
 """The effects: requests for I/O that `AgentCore`, the state machine of a node's agent, returns instead of doing it.
 
-The daemon performs them in order, or the simulator does. They concern the node's disk, its connection to the
-coordinator over MQTT, and its workers, of which each job has one process.
+The daemon performs them in order, or the simulator does.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ class SaveIncarnation(Struct, frozen=True):
     submitted_at: float = 0.0
     """When the job was submitted, which tells apart jobs of the same name."""
     required: bool = True
-    """Whether the write must succeed for the worker to start."""
 
 
 class StoreTable(Struct, frozen=True):
@@ -70,9 +68,7 @@ class StartWorker(Struct, frozen=True):
     job: str
     incarnation: int
     torch_free: bool = False
-    """Whether the worker can run without importing torch."""
     may_share: bool = False
-    """Whether it may run in the shared process."""
 
 
 class AssignWorker(Struct, frozen=True):

@@ -40,7 +40,6 @@ class HeartbeatScheduler:
         self.site = site
         self.connected = False
         self.has_connected = False
-        """Whether the node has been connected at least once."""
         self.slow_heartbeats = False
         """Whether the node saves traffic by sending heartbeats only every `SLOW_HEARTBEAT_S`."""
         self._heartbeats_since_change = 0

@@ -1,7 +1,6 @@
 """Measures a node's link to the MQTT broker, for the heartbeats that its agent sends to the coordinator.
 
-The agent and each of its workers have their own connections. Their statistics are combined here. A transfer is one
-large message or file that travels in chunks.
+The agent and each of its workers have their own connections. Their statistics are combined here.
 """
 
 from __future__ import annotations
@@ -36,8 +35,7 @@ class _TrackedTransfer:
 class TransferTracker:
     """Follows the transfers of one job's worker process, or the agent's own file download.
 
-    A transfer is a large message or file that travels in chunks, to or from one peer. The node's agent reports the
-    largest ones in its heartbeats to the coordinator.
+    The node's agent reports the largest ones in its heartbeats to the coordinator.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,6 @@
 """Probes the node's link for its round-trip time, its bandwidth and the broker's message size limit.
 
-The coordinator uses these first measurements to place tasks. This module is part of the node's agent and does no I/O:
-it appends `ProbeLink` effects, which ask the daemon to publish a probe over MQTT.
+The coordinator uses these first measurements to place tasks.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ MAX_PROBE_BYTES: Final = 256 * 1024
 MIN_TRANSFER_S: Final = 0.0005
 """The shortest time that a probe's transfer is assumed to take."""
 RTT_PROBE_BYTES: Final = 64
-"""The size of a probe that measures the round-trip time."""
 MAX_RTT_SAMPLES: Final = 8
 MAX_CHUNK_TRANSFER_S: Final = 4.0
 """If a full chunk would take longer than this in each direction, the link is too slow to probe with one."""

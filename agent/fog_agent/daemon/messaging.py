@@ -1,7 +1,7 @@
 """Translates between the MQTT bus and the agent's core, without doing any I/O itself.
 
-The core is the state machine that makes the decisions of a node's agent. Incoming messages are checked, decoded and
-passed to it. Its effects are encoded as MQTT messages. The daemon and the simulator drive it in the same way:
+Incoming messages are checked, decoded and passed to it. Its effects are encoded as MQTT messages. The daemon and the
+simulator drive it in the same way:
 
 1. Subscribe to `topic_filters`, and register `last_will` with the connection.
 2. Pass every bus event to `on_bus_event`.
@@ -28,7 +28,6 @@ from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.serving.alarms import AlarmReport
 
 PublishEffect = SendControl | PublishPresence | ProbeLink | SendFileFrame
-"""The effects of the core that publish a message."""
 
 
 class OutgoingMessage(NamedTuple):

@@ -1,7 +1,6 @@
 """The agent's Prometheus endpoint on the loopback interface, which shows the node's latest measurements.
 
-They come from `AgentCore`, which holds the state of the node and of its workers. Like the rest of the daemon, it
-imports neither numpy nor torch.
+They come from `AgentCore`, which holds the state of the node and of its workers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The daemon of a node's agent, which talks to the coordinator over MQTT and runs a worker process for each job.
 
 The decisions are made by `AgentCore`, a state machine that returns effects. This module feeds it with events and
-performs those effects. It imports neither numpy nor torch.
+performs those effects.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The record that a node's agent keeps of one job, and the state that its heartbeats report to the coordinator.
 
-The agent's `Supervisor` runs one worker process for each job, and restarts it if it fails. A job either trains a model
-or serves one. Only a serving job has a `deployment`, which lists its releases (the model versions to load).
+A job either trains a model or serves one. Only a serving job has a `deployment`, which lists its releases (the model
+versions to load).
 """
 
 from __future__ import annotations
@@ -79,7 +79,6 @@ class SupervisedJob(Struct):
     """Since when the worker has been trying to reach a broker that the agent can reach. Otherwise None."""
     is_serving_job: bool = False
     failed_to_start: bool = False
-    """Whether the last worker could not be started at all."""
     downloaded_bytes: int = 0
     """The downloaded bytes of the job's files, less those that were reported before this worker started."""
     reported_bytes: int = 0

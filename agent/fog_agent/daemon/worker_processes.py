@@ -483,7 +483,6 @@ class _WorkerProcess:
                     self._last_lines.append(printable(without_timestamp(line).strip(), 300))
 
     def _wait_for_exit(self, process: Process) -> int:
-        """Forward the reports of the process until it exits, and return its exit code."""
         self.pid = process.pid
         if self._kill_requested:  # kill() was called during the start
             process.kill()
@@ -561,7 +560,6 @@ def _exit_hint(exit_code: int, last_lines: list[str], oom_kills_before: int | No
 
 
 def _has_user_code(spec: Mapping[str, Any]) -> bool:
-    """Return whether any section of the job refers to user code, such as a Learner."""
     return any(
         key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value))
         for key, value in spec.items()

@@ -330,7 +330,6 @@ def _read_signature(database: sqlite3.Connection) -> Signature | None:
 
 
 def _votes_query(database: sqlite3.Connection) -> str:
-    """Return a query for the row that stands for each independent held-out example."""
     # Looking up each row's form would double the cost, so it is only done if the store has several.
     current_rows = f"seq IN (SELECT seq FROM rows WHERE {_IS_LABELLED})"
     has_other_inputs = database.execute(

@@ -245,7 +245,6 @@ def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
 
 
 def _cgroup_folder(root: Path) -> Path:
-    """Return the folder of this process's control group (cgroup v2)."""
     for line in (read_string(root / "proc/self/cgroup") or "").splitlines():
         if line.startswith("0::"):
             return root / "sys/fs/cgroup" / line[3:].lstrip("/")

@@ -2,7 +2,7 @@
 
 Shipped code is user code that reaches the node through the coordinator, as a module (one Python file that builds a
 model) or as a project (an archive with an entry point). The node's owner allows it by its digest, or by the public key
-that has signed it. `fogctl` is the command-line client that signs and submits it.
+that has signed it.
 """
 
 from __future__ import annotations

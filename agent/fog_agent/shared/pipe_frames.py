@@ -94,9 +94,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     max_row_share: float | None = None
     """The largest share of the examples in a secure aggregate that may come from this node, or None for no limit."""
     sources: dict[str, SourceConfig] = {}
-    """The node's cameras and sensors, by name."""
     brokers: dict[str, SiteBroker] = {}
-    """The site's own brokers, by name."""
     ledger_names: dict[str, str] = {}
     """The source of each recorded data set, whose privacy ledger it shares."""
     alarms: AlarmPolicy | None = None

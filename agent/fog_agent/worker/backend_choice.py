@@ -1,9 +1,9 @@
 """Chooses and opens the backend of a worker on a real (not simulated) node.
 
-A backend runs the job's ops. The choice depends on the job file, on the node's configuration (WorkerSetup), and on the
-DesiredJob, in which the coordinator says which tasks run here. A worker whose tasks need no torch starts with
-`PlainBackend`, which uses numpy. If a task arrives later that its backend cannot run, the backend calls `on_unfit`. The
-worker then exits, and is replaced by one that can.
+The choice depends on the job file, on the node's configuration (WorkerSetup), and on the DesiredJob, in which the
+coordinator says which tasks run here. A worker whose tasks need no torch starts with `PlainBackend`, which uses numpy.
+If a task arrives later that its backend cannot run, the backend calls `on_unfit`. The worker then exits, and is
+replaced by one that can.
 """
 
 from __future__ import annotations

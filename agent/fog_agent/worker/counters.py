@@ -1,7 +1,7 @@
 """Collects the counters, gauges and resource usage that a worker reports to its node's agent.
 
 They describe the messages, the checkpoints and the ops of one job's tasks, and the host, the runtime that runs those
-tasks. A name that ends in `_j` holds joules. This module does no I/O.
+tasks. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ class UsageCounter:
     """
 
     def __init__(self, joules: Callable[[], EnergyBreakdown]) -> None:
-        """`joules` returns the modelled energy that the worker's process has used so far."""
         self._joules = joules
         self._round = 0
         """The current round, or 0 until a task runs."""
@@ -92,13 +91,11 @@ class WorkerMetrics:
         self.roles: dict[str, str] = {}
         """The role, such as "trainer" or "server", of each task that is placed here."""
         self.pending_ops = 0
-        """The number of ops that are running or queued."""
         self._enabled = enabled
         self._counters: dict[str, float] = {}
         self._step_s: float | None = None
         """The duration of one training step, measured in the last op that trained."""
         self.sent_bytes = dict.fromkeys(SENT_COUNTER_BY_USE, 0)
-        """The bytes sent, by what they were used for."""
         self._last_checkpoint_blobs: dict[str, set[str]] = {}
         """For each task, the digests of its last checkpoint's blobs (large values), which are not written again."""
 

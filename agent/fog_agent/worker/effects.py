@@ -19,7 +19,7 @@ from fog_common.wire.control.messages import DesiredJob
 class PrepareBackend(Struct, frozen=True):
     """Build the backend that runs the job's tensor computations, and check the node's data, code and resources.
 
-    Then call `on_prepared` or `on_prepare_failed`. `desired` is the coordinator's description of the job.
+    Then call `on_prepared` or `on_prepare_failed`.
     """
 
     desired: DesiredJob

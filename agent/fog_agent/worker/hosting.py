@@ -1,8 +1,4 @@
-"""Opens a job's host and runs its ops. Both the real worker process and the simulator use these functions.
-
-The *host* is the runtime that runs the state machines of one job's tasks on one node. A DesiredJob is the coordinator's
-description of the job, and its placement lists each task, with its node and slot, as a Peer.
-"""
+"""Opens a job's host and runs its ops. Both the real worker process and the simulator use these functions."""
 
 from __future__ import annotations
 
@@ -104,7 +100,6 @@ def _cached_program(
 
     Args:
         lockstep: Whether all tasks advance, and roll back, together.
-        serves: Whether the job serves a model instead of training one.
         collection_policy: How the nodes' personalised models are collected at the end, if they are.
         replicate_first: Whether messages that follow a checkpoint wait until another node holds a copy of it.
     """

@@ -1,7 +1,4 @@
-"""Tracks the inference requests made on this node that wait for a reply, in both the real and the simulated worker.
-
-The worker is the process that runs the serving task, which answers a request by returning a `Respond` command.
-"""
+"""Tracks the inference requests made on this node that wait for a reply, in both the real and the simulated worker."""
 
 from __future__ import annotations
 

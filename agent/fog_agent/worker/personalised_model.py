@@ -52,7 +52,6 @@ def store_personalised_model(
 
     Args:
         host: The runtime of the job's tasks on this node. It holds the values to which `compute.refs` refer.
-        desired: The coordinator's description of the job.
         compute: The task's request. Its input "own" is the personalised weights, and "shared", if present, those that
             all nodes share.
         write: Stores the file durably under the name JOB. If the node holds several slots (numbered parts of the

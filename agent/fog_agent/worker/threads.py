@@ -1,8 +1,7 @@
 """The I/O side of a worker on a real node.
 
 WorkerCore, a state machine without I/O, makes the decisions and returns effects, which are requests for I/O. This
-module performs them with its threads, its broker connection and the backend, which runs the ops. The tasks themselves
-run in the core's host, a runtime for their state machines.
+module performs them with its threads, its broker connection and the backend, which runs the ops.
 
     python -m fog_agent.worker --fd N
 

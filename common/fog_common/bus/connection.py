@@ -71,7 +71,6 @@ POLL_TIMEOUT_MS: Final = 1000
 CHECK_INTERVAL_S: Final = 0.25
 """The shortest time between two checks of the keepalive."""
 CLOSE_TIMEOUT_S: Final = 2.0
-"""How long `close` waits for the send queue to drain."""
 
 V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
 _NEEDED_FEATURES: Final = {

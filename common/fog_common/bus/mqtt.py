@@ -64,7 +64,6 @@ class MqttBus:
         claim_topic: For a program of which only one instance may be connected. Each instance announces itself on this
             topic, and an older one then gives way (see `ConnectionClaim`).
         batch_delay_s: How long to pause after a read, so that small messages are read in batches.
-        backoff: Chooses the waits between attempts to connect.
         max_control_messages: How many control messages, which are those with QoS 1, may be queued.
         max_bytes: How many payload bytes may be queued.
 

@@ -44,7 +44,6 @@ class SendQueue:
         self._control: deque[QueuedMessage] = deque()
         self._bulk: deque[QueuedMessage] = deque()
         self.queued_bytes = 0
-        """The payload bytes in both queues."""
         self.dropped = 0
         """How many messages were dropped while disconnected, over a limit, or after too many attempts."""
 

@@ -43,10 +43,7 @@ _ALERT_TEXTS: Final = {
         "needs a client certificate: set broker.tls_cert and tls_key, or the port of its listener for passwords"
     ),
 }
-"""What to tell the user when the broker rejects this client's certificate, by the end of the TLS alert's name.
-
-A fleet is one installation: a coordinator and its nodes, with their own CA.
-"""
+"""What to tell the user when the broker rejects this client's certificate, by the end of the TLS alert's name."""
 
 
 def check_plain_text(config: BrokerConfig) -> None:

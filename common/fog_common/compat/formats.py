@@ -67,9 +67,6 @@ def check_format(description: str, version: object, max_version: int = FORMAT) -
         version: The record's version field, as it was decoded.
         max_version: The newest version of this kind of record.
 
-    Returns:
-        The version.
-
     Raises:
         FormatError: The version is newer than `max_version`, or is not a valid version.
     """

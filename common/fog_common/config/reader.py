@@ -45,7 +45,6 @@ class Document:
     source: str
     """The name by which errors refer to the document, which is usually the path of its file."""
     lines: dict[KeyPath, int] = field(default_factory=dict)
-    """The line number of each key."""
     override_options: dict[KeyPath, str] = field(default_factory=dict)
     """For each overridden key, the command-line option that gave its value."""
     number_literals: dict[KeyPath, str] = field(default_factory=dict)
@@ -64,7 +63,6 @@ class Document:
         Args:
             option: The command-line option that errors about this key will name.
             key: A dotted key, such as `model.hidden[0]`.
-            value: The new value.
 
         Raises:
             ConfigError: `key` is malformed, or leads through a scalar or past the end of a list.
@@ -177,7 +175,6 @@ def convert(value: Any, type: type[T], source: str = "", key: str = "") -> T:
 
     Args:
         value: Plain data, such as a section, an argument or a decoded message.
-        type: The type to convert to.
         source: The name by which errors refer to the value's origin.
         key: A dotted prefix for the keys that errors name.
 

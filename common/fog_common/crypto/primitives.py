@@ -1,7 +1,6 @@
 """Implements authenticated encryption, key derivation and random bytes, the interfaces of `cipher.py`.
 
-It uses the package `cryptography` and the kernel's randomness. To seal means to encrypt and authenticate, and to open
-means to decrypt and verify.
+It uses the package `cryptography` and the kernel's randomness.
 """
 
 from __future__ import annotations

@@ -103,10 +103,7 @@ class Battery:
 
 
 def battery_folder(root: Path) -> Path | None:
-    """Find the node's battery in /sys/class/power_supply, skipping those of peripherals such as a mouse.
-
-    `root` is the root of the file system.
-    """
+    """Find the node's battery in /sys/class/power_supply, skipping those of peripherals such as a mouse."""
     for folder in sorted((root / "sys/class/power_supply").glob("*")):
         if read_string(folder / "type") == "Battery" and read_string(folder / "scope") != "Device":
             return folder

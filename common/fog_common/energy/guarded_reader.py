@@ -1,8 +1,4 @@
-"""Wraps an energy reader so that a faulty sensor cannot block or crash its caller, or report implausible values.
-
-A reader returns a running total of joules. The energy meter polls it, and counts the difference between two totals as
-the energy of that interval. While `interval_open` is set there is no new total yet, and the meter extends the interval.
-"""
+"""Wraps an energy reader so that a faulty sensor cannot block or crash its caller, or report implausible values."""
 
 from __future__ import annotations
 

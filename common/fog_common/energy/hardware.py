@@ -13,7 +13,6 @@ from msgspec import Meta, Struct
 from fog_common.wire.types import NonNegativeFloat
 
 BYTES_PER_MBIT: Final = 125_000.0
-"""Bytes of a megabit."""
 MW_PER_MBIT_S: Final = 1e-3 / BYTES_PER_MBIT
 """The factor that converts milliwatts per Mbit/s to joules per byte."""
 

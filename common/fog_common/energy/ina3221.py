@@ -1,7 +1,4 @@
-"""Measures the power of NVIDIA Jetson boards with their INA3221, a chip that monitors voltage and current.
-
-The base class `PowerIntegrator` turns the readings of watts into joules for the node's energy meter.
-"""
+"""Measures the power of NVIDIA Jetson boards with their INA3221, a chip that monitors voltage and current."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Measures the power of a Raspberry Pi 5 from the rails of its power management chip (PMIC).
 
-The readings come from the Pi's firmware tool, `vcgencmd pmic_read_adc`. The base class `PowerIntegrator` turns the
-watts into joules for the node's energy meter.
+The readings come from the Pi's firmware tool, `vcgencmd pmic_read_adc`.
 """
 
 from __future__ import annotations

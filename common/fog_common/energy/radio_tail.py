@@ -1,7 +1,4 @@
-"""Models the energy that a node's radio (its Wi-Fi or LTE interface) uses between transfers.
-
-A tail is the time for which the radio stays awake after a transfer, and a promotion is its wake-up from sleep.
-"""
+"""Models the energy that a node's radio (its Wi-Fi or LTE interface) uses between transfers."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Lists the supported energy sensors, detects those of this machine, and chooses which ones the agent reads.
 
 A sensor covers the whole "node", the "board" (the machine without its GPUs), or only the GPUs ("cards"). Without any
-sensor, the agent estimates its energy use from CPU time and traffic. Detecting a sensor yields its reader, the object
-that takes the readings.
+sensor, the agent estimates its energy use from CPU time and traffic.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ They are the power chips of a Raspberry Pi 5 and of a Jetson, the counters of x8
 GPUs. GPU sensors must come last.
 """
 RETRY_INTERVAL_S: Final = 60.0
-"""Seconds between searches for a sensor that has failed."""
 
 
 def check_reader(name: str) -> None:
@@ -53,10 +51,7 @@ class SensorDiscovery:
     """
 
     def __init__(self, config: EnergyConfig, root: Path, wait_s: float) -> None:
-        """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader.
-
-        `root` is the root of the file system in which the sensors' files are looked for.
-        """
+        """Start the detection, waiting at most `wait_s` for each sensor. Raise ConfigError for an unknown reader."""
         check_reader(config.reader)
         self._config = config
         self._root = root

@@ -79,8 +79,6 @@ class FileFetch:
         """Prepare a download.
 
         Args:
-            store: Where the file is written.
-            file: The digest and the size of the file.
             sender: What error messages call the sender.
             check_first: Whether the file should already be there, so that its absence counts as damage.
             policy: Which chunks are accepted, and how sealed ones are handled.

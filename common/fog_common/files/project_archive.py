@@ -41,7 +41,6 @@ def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
 
     Args:
         project: Names the archive's digest. The caller decides whether its code may run.
-        archive: The stored file.
         folder: The destination. It is replaced, with everything in it.
 
     Raises:

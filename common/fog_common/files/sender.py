@@ -21,7 +21,6 @@ MAX_IN_FLIGHT_BYTES: Final = 32 << 20
 """The memory budget for all chunks in flight. Each receiver gets MIN_SHARE_BYTES even if it is used up."""
 MIN_SHARE_BYTES: Final = 32 << 10
 IDLE_TIMEOUT_S: Final = 60.0
-"""The silence after which a receiver's chunk is dropped."""
 MAX_RESEND_FACTOR: Final = 4
 """A chunk is dropped once its frames add up to this multiple of its length, so false loss reports cannot hog the link.
 """
@@ -58,7 +57,6 @@ class ChunkSender:
 
         Args:
             payload: A query, or a frame of the current chunk's transfer.
-            read: Reads the requested bytes.
             max_payload_bytes: The largest message that the sender's broker takes, or 0 if there is no limit.
             sealer: Encrypts the chunk. Without it, the chunk is sent in plain text.
 

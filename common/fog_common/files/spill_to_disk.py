@@ -61,7 +61,6 @@ class SpillFolder:
         """Set up the storage.
 
         Args:
-            folder: Where the files are created.
             available_memory: Returns how many more bytes the process may allocate.
             prefer_memory: Whether blobs that only wait are kept in memory while there is plenty, which spares the disk.
             sync_writes: Whether files are synced as they arrive, so that storing one later does not block for long.

@@ -1,7 +1,6 @@
 """The interfaces through which code uses certificates and keys without importing a cryptography library.
 
-Each member of a fleet holds a certificate from the fleet's certificate authority (CA). `keyring.py` implements
-`IdentityKeys`, and `authority.py` implements `Issuer`.
+`keyring.py` implements `IdentityKeys`, and `authority.py` implements `Issuer`.
 """
 
 from __future__ import annotations

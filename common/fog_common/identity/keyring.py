@@ -1,8 +1,4 @@
-"""The keys with which a node, an operator or the coordinator signs, verifies, and wraps (encrypts) secrets.
-
-All of them are members of one *fleet*, and hold a certificate from its certificate authority (CA). A certificate gives
-its holder's name as the common name, and the holder's kind, such as "node", as the organisational unit.
-"""
+"""The keys with which a node, an operator or the coordinator signs, verifies, and wraps (encrypts) secrets."""
 
 from __future__ import annotations
 

@@ -51,7 +51,6 @@ class Compute(Struct, frozen=True):
     """The task's own identifier for this run of the op, which comes back to it with the outcome."""
     op: str
     refs: dict[str, Ref]
-    """The inputs, by name."""
     params: dict[str, float | int | str] = field(name="numbers")
     into: dict[str, Handle]
     """The handles that receive outputs, by the output's name."""

@@ -85,7 +85,6 @@ class Blob(Struct, frozen=True, tag="blob", array_like=True, gc=False):
 
     digest: Digest
     size: NonNegativeInt
-    """The size in bytes."""
 
 
 class Handle(Struct, frozen=True, tag="handle", array_like=True, gc=False):
@@ -463,9 +462,6 @@ class Machine(Struct, kw_only=True):
     def step(self, event: Event, now: float) -> list[Command]:
         """Handle one event.
 
-        Args:
-            now: The job time in seconds.
-
         Returns:
             The commands for the host to perform, in order.
         """
@@ -495,7 +491,6 @@ class Machine(Struct, kw_only=True):
         Args:
             reason: Why the job must end.
             roster: The live tasks, as in `Restored`.
-            now: The job time in seconds.
 
         Returns:
             Commands that lead to a `Finish`.

@@ -3,9 +3,8 @@
 The coordinator sends each node a `Placement`, in which a `Peer` is the row of one task. A task is *live* while its
 worker is ready.
 
-The root's checkpoints are *safe* once they have been replicated. `Placement.buddies` maps each task to the node that
-holds its replicas. An *ingress peer* is a client that has no task but may send requests to tasks. Each of its processes
-may have a *session*, named `USER~SESSION`.
+`Placement.buddies` maps each task to the node that holds its replicas. An *ingress peer* is a client that has no task
+but may send requests to tasks. Each of its processes may have a *session*, named `USER~SESSION`.
 """
 
 from __future__ import annotations

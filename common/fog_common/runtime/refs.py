@@ -1,7 +1,6 @@
 """Stores the values and bytes that the refs of one process point to.
 
-A `Handle` names a live value of one task, and a `Blob` names encoded bytes by their digest. A transient handle names a
-value that is never encoded, checkpointed or sent. Garbage collection drops whatever no task refers to any more.
+Garbage collection drops whatever no task refers to any more.
 """
 
 from __future__ import annotations

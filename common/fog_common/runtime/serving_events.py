@@ -54,6 +54,5 @@ class ServedVersions(Struct, frozen=True, tag="Offering"):
     signatures: dict[int, Signature] = {}
     """The signature (inputs and outputs) of each loaded version."""
     max_request_bytes: int = field(default=0, name="request_bytes")
-    """The limit on the size of a request's tensors."""
     loading_finished: bool = field(default=False, name="settled")
     """Whether every version of the deployment has either loaded or failed."""

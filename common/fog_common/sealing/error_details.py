@@ -1,8 +1,7 @@
 """Encrypts the full texts of a worker's errors for the coordinator, so that the MQTT broker cannot read them.
 
 Only a short text travels in the clear. It ends in a random *reference*, and the coordinator uses it to look up the full
-text in the *details*. To *seal* the details is to encrypt them for the coordinator and sign them, which gives an
-envelope. See ADR 75.
+text in the *details*. See ADR 75.
 """
 
 from __future__ import annotations

@@ -37,7 +37,6 @@ from fog_common.wire.types import CipherName
 MAGIC: Final = 0xF9
 HEADER: Final = struct.Struct("<BB4s12sQQQ")
 SEAL_OVERHEAD_BYTES: Final = HEADER.size + TAG_BYTES
-"""The bytes that sealing adds to a frame."""
 SALT_BYTES: Final = 12
 BYTES_PER_SALT: Final = 1 << 36
 """The sender changes its salt, and so its subkey, after this many bytes. That is well within the limits of AES-GCM."""

@@ -78,11 +78,7 @@ def check_grant(keys: IdentityKeys, digest: bytes, table: DesiredJob, grant: Key
 
 
 def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
-    """Return the deployment without the flags that the node's agent sets later, on the files that it has stored.
-
-    A deployment says what a serving job must serve. Each of its releases is one version of the model, and `standby`
-    is one that is loaded beside the active one.
-    """
+    """Return the deployment without the flags that the node's agent sets later, on the files that it has stored."""
 
     def clear_flags(release: Release) -> Release:
         return _without_time_conventions(release.mark_stored_files(lambda file: False))  # marks none as stored

@@ -66,7 +66,6 @@ class GuardedCaller(Generic[Value]):
         """Create a caller.
 
         Args:
-            name: The name of the thread.
             wait_s: How long after the start of a call `take_result` waits for it. It does not wait at all if the
                 previous call took longer than this.
             keep_late_result: Whether to still deliver the result of a call that was already reported as stuck.

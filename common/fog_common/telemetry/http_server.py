@@ -30,7 +30,6 @@ class PageServer:
         """Start to serve.
 
         Args:
-            host: The address to listen on.
             port: The port, or 0 for any free one. The attribute `port` holds the actual port.
             pages: Maps a path to the function that renders its page. That function runs on the request's thread.
             config_key: The configuration key that an error names.

@@ -50,7 +50,6 @@ REQUEST_BUCKET_BOUNDS: Final = (
     2.5,
     10.0,
 )
-"""The upper bounds of the latency buckets, in seconds."""
 
 REQUESTS_COUNTER: Final = "requests"
 ERROR_COUNTERS: Final = {reason: f"errors/{reason}" for reason in ERROR_TEXTS}

@@ -1,7 +1,7 @@
 """Defines every Prometheus metric that the coordinator exports, and maps what the nodes report to those metrics.
 
-Each node runs an agent, and one worker process for each job. Agents and workers report plain dicts of counters and
-gauges. The names of those are defined here too, and the `add_*` functions turn them into samples.
+Agents and workers report plain dicts of counters and gauges. The names of those are defined here too, and the `add_*`
+functions turn them into samples.
 
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.
@@ -196,7 +196,6 @@ SERVING_METRICS: Final = (
         "Events that were given up, because the queue was full or the broker did not take them.",
     ),
 )
-"""The metrics that only serving jobs have."""
 
 METRICS: Final = (
     # -- the coordinator itself ------------------------------------------------------------
@@ -545,7 +544,6 @@ NODE_GAUGES: Final = {
     "rtt_seconds": "fog_link_rtt_seconds",
     "bandwidth_bytes_per_second": "fog_link_bandwidth_bytes_per_second",
 }
-"""Maps the name of an agent's gauge to its metric."""
 NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     DISK_WRITTEN_COUNTER: ("fog_node_disk_written_bytes_total", ()),
     **{

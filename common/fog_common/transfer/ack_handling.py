@@ -1,8 +1,6 @@
 """Applies a receiver's acknowledgement (`frames.Ack`) to the sender's outbox, in a reliable protocol over MQTT.
 
-The sender announces each message in an *offer*, and sends its blobs in chunks. A *flow* is one blob on its way to one
-peer. After a silence the sender sends a *probe*, which asks for an Ack. An Ack reports the status of messages and of
-blobs, and repeats the number of the last probe that has arrived.
+An Ack reports the status of messages and of blobs, and repeats the number of the last probe that has arrived.
 
 Each offer and chunk sent to a peer gets a rising *serial* number, which only the sender knows. These frames arrive in
 order, so once one is acknowledged, every unacknowledged frame with a lower serial is lost and is sent again.

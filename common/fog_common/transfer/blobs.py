@@ -1,8 +1,4 @@
-"""Interfaces for storing blobs such as model weights, named by their digest.
-
-An *endpoint* transfers messages and their blobs between nodes. Its *host*, the code that runs a job on one node,
-provides the storage through these interfaces.
-"""
+"""Interfaces for storing blobs such as model weights, named by their digest."""
 
 from __future__ import annotations
 

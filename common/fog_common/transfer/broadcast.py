@@ -1,8 +1,7 @@
 """Sends one message reliably to many peers, by publishing each of its frames (MQTT payloads) once for all of them.
 
-The first frame is the *offer*, which announces the message. Its blobs follow in chunks. Each peer has a `BlobFlow` for
-each blob, which tracks the received and the lost chunks as bit masks. A *window* is the number of frames that may be
-unacknowledged.
+Each peer has a `BlobFlow` for each blob, which tracks the received and the lost chunks as bit masks. A *window* is the
+number of frames that may be unacknowledged.
 
 The sender goes at the pace of a quorum of the peers, so that a few slow ones do not hold up the rest. A silent peer,
 which has yet to answer a request for its state (`probing`), does not count. Lost frames are *repaired* afterwards. A
@@ -252,7 +251,6 @@ class OutgoingBroadcast:
         """The peers that need the message's offer again."""
         self.passes: list[BroadcastPass] = []
         self.offer_due = True
-        """Whether the offer has to be broadcast."""
         self.inline = inline
         """Whether the blobs are small enough to travel inside the offer."""
         self.has_losses = False

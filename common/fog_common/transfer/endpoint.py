@@ -178,7 +178,6 @@ class Endpoint:
         """Create an endpoint.
 
         Args:
-            me: The address of this endpoint.
             fleet: The name of the fleet, which is part of every topic.
             job: The job, which is part of the broadcast topics.
             incarnation: Must be higher than that of any earlier endpoint at this address.

@@ -1,7 +1,5 @@
 """Chooses the frame size and the window (the number of frames in flight) for a link of a given rate.
 
-A frame is one MQTT payload, and a blob is sent as one chunk per frame.
-
 An outage wastes the frame that it interrupts, and cancelling a message wastes the frames in flight. Both sizes
 therefore follow the rate of the slower end. Throughout this module, a rate of 0 means that the link is fast.
 """

@@ -42,7 +42,6 @@ MAX_MANIFEST_ENTRIES: Final = 256
 MAX_BLOBS: Final = 1 << 14
 """The maximum number of blobs in one message, including those in its `Overflow`."""
 MAX_CHUNKS: Final = 1 << 20
-"""The maximum number of chunks of one blob."""
 MAX_STATES: Final = 1024
 """The maximum number of messages, and of blobs, in one probe or Ack."""
 

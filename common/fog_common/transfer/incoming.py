@@ -1,9 +1,6 @@
 """What the receiver of a reliable message protocol over MQTT keeps for each sender (a *peer*).
 
-A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs. Small blobs travel
-inside the offer, and have the number 0 in the manifest. The others follow in chunks, which are collected in a
-`BlobAssembly`. Messages are numbered within a *stream*. The receiver reports the status of messages and blobs in Acks,
-and a sender can ask for an Ack with a *probe*.
+Small blobs travel inside the offer, and have the number 0 in the manifest. Messages are numbered within a *stream*.
 
 A message is *pending* while it waits for blobs, and *parked* while it waits for the host (the code that runs the job on
 this node) to accept or refuse it.

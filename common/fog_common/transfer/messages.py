@@ -1,8 +1,6 @@
 """The types in the interface of an endpoint, which sends and receives messages reliably over MQTT.
 
-Its user is the *host*, which runs one job's tasks on one node. A message has a body and may name blobs, which are kept
-in a blob table that the two share. A message is announced in an *offer*, and large blobs follow in chunks. Each of
-these is one *frame*, or MQTT payload.
+A message has a body and may name blobs, which are kept in a blob table that the two share.
 """
 
 from __future__ import annotations
@@ -99,7 +97,6 @@ class BlobMeta(Struct, frozen=True, array_like=True):
 
     digest: str
     size: int
-    """The size in bytes."""
 
 
 class MessageContent(Struct, frozen=True):
@@ -128,7 +125,6 @@ class ReceivedMessage(Struct, frozen=True):
     content: MessageContent
     view: int
     incarnation: int
-    """A number that rises with each restart of the sender."""
     root_safe_label: int
     """The round or step of the newest safely stored checkpoint of the root, the task that leads the job."""
     node: str

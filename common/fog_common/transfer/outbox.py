@@ -1,11 +1,10 @@
 """The sender's tables of all outgoing messages, broadcasts and blobs, in a reliable protocol over MQTT.
 
-A message is announced in an *offer*, which has its body and a manifest of its blobs. Small blobs travel *inline* in the
-offer. The others follow in chunks, one for each frame (MQTT payload), and a *flow* tracks one such blob on its way to
-one peer. A flow that has a `broadcast_pass` gets its chunks from a broadcast to many peers. One with `ask_first` sends
-nothing until the peer has reported what it has. After a silence, the sender sends a *probe* to ask for such a report.
+Small blobs travel *inline* in the offer. The others follow in chunks, one for each frame (MQTT payload), and a *flow*
+tracks one such blob on its way to one peer. A flow that has a `broadcast_pass` gets its chunks from a broadcast to many
+peers. One with `ask_first` sends nothing until the peer has reported what it has.
 
-The modules `sender` and `ack_handling` work on these tables. They belong to an *endpoint*, one party of the protocol.
+The modules `sender` and `ack_handling` work on these tables.
 """
 
 from __future__ import annotations
@@ -54,10 +53,7 @@ class Outbox:
         incarnation: int,
         route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
-        """Create an empty outbox.
-
-        `route_to` returns the topic for an address, and the *plane*, the direction under which its traffic is counted.
-        """
+        """Create an empty outbox."""
         self._blob_table = blob_table
         self.limits = limits
         self.counters = counters

@@ -1,9 +1,8 @@
 """The sender's state for each blob, message and peer, in a reliable protocol over MQTT.
 
-A message is announced in an *offer*, and its blobs follow in chunks. An `OutgoingBlob` is a blob cut into chunks. A
-`BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A `PeerConnection` holds all flows and messages to
-one peer. The peer answers with Acks, and after a silence the sender asks for one with a *probe*. The *window* limits
-the unacknowledged frames (MQTT payloads).
+An `OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
+`PeerConnection` holds all flows and messages to one peer. The *window* limits the unacknowledged frames (MQTT
+payloads).
 
 Each offer and chunk sent to a peer gets a rising *serial* number. Frames arrive in order, so an acknowledged frame
 shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks, and a dict with
@@ -401,7 +400,6 @@ class OutgoingMessage:
         self.offered_serial = self.offered_view = 0
         """The serial of the latest offer, and its *view*: the version of the job's placement of tasks that it names."""
         self.offer_count = 0
-        """How often the message has been offered."""
         self.refused_view: int | None = None
         """The view of the offer that the peer has refused as stale, if any. The message then waits for a newer one."""
         self.probe_at = math.inf
@@ -458,7 +456,6 @@ class PeerConnection:
         self.incarnation: int | None = None
         self.messages: dict[MessageId, OutgoingMessage] = {}
         self.pending_offers: dict[MessageId, OutgoingMessage] = {}
-        """The messages whose offer has yet to be sent."""
         self.unanswered_offers: dict[MessageId, int] = {}
         """The serial of each offer that is sent and not acknowledged, in the order of sending."""
         self.flows: dict[str, BlobFlow] = {}

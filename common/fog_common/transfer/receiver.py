@@ -1,12 +1,10 @@
 """The receiving half of an endpoint, which carries messages reliably between nodes over MQTT.
 
-A sender announces a message in an *offer*, which has the body and a manifest of the message's blobs. Small blobs travel
-*inline* in the offer, and have the number 0 in the manifest. The others follow in chunks. What does not fit into an
-offer travels as an extra blob, the *overflow*. The receiver answers with Acks, which also grant a *window* of
-unacknowledged frames (MQTT payloads). A *probe* asks for an Ack.
+Small blobs travel *inline* in the offer, and have the number 0 in the manifest. What does not fit into an offer travels
+as an extra blob, the *overflow*. The receiver answers with Acks, which also grant a *window* of unacknowledged frames
+(MQTT payloads).
 
-Complete messages go to the *host*, which runs one job on this node. Its *job table* lists the nodes that may send, and
-the table's version number is the *view*. A *source* is the `IncomingPeer` that holds the state for one sender.
+A *source* is the `IncomingPeer` that holds the state for one sender.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The sending half of the protocol that delivers messages and tensors reliably over MQTT QoS 0.
 
-It works for a host, the part of a worker process that runs a job's tasks, and sends to peers, which are the hosts on
-other nodes. A message has a small body and may refer to blobs. An *offer* frame carries the body, lists the blobs, and
-includes the small ones (*inline*). Larger blobs follow in *chunks*. The peer answers with Acks, and a *probe* asks a
-silent peer for one. A window limits the frames that await an Ack.
+A window limits the frames that await an Ack.
 
 A *flow* is one blob on its way to one peer, and a *pass* is the broadcast of one blob to all members of a group.
 """
@@ -25,7 +22,6 @@ from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import OutgoingBlob, OutgoingMessage, PeerConnection
 
 MAX_PROBED_MESSAGES = 512
-"""The maximum number of messages in one probe."""
 SLOW_LINK_STALL_FACTOR = 3
 """Extends `stall_s`, the silence before a probe, on a slow link, where Acks are seconds apart."""
 _PROBE_BYTES_PER_BLOB = 16

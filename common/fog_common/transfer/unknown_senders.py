@@ -1,8 +1,7 @@
 """Buffers frames from nodes that are not in the receiver's table of the job's nodes, but may be in the next one.
 
-A node can learn of a new placement of the job's tasks, and start sending, before its receiver does. Each placement has
-a rising version number, its view. A frame is an offer (which announces a message), a chunk of that message's data, or a
-probe (which asks for an acknowledgement). While frames are buffered, they have no effect and get no answer.
+A node can learn of a new placement of the job's tasks, and start sending, before its receiver does. While frames are
+buffered, they have no effect and get no answer.
 """
 
 from __future__ import annotations

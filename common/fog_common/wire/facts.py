@@ -1,7 +1,6 @@
 """The measured and configured properties ("facts") of nodes, and the links between nodes.
 
 Agents report them, and the coordinator uses them to decide where a job's tasks run and to predict what that costs.
-Compute costs are given per op.
 """
 
 from __future__ import annotations
@@ -60,7 +59,6 @@ class Link(Struct, frozen=True):
 
 
 LOOPBACK_LINK: Final = Link(0.0, math.inf)
-"""The link from a node to itself."""
 
 
 class NodeFacts(NodeLink, frozen=True, gc=True):

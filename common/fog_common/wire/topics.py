@@ -1,8 +1,7 @@
 """Defines every MQTT topic that foglearn uses.
 
-A topic has at most 7 slashes, and ids never contain '+', '#', '/' or dots. `{fleet}` names a coordinator with its
-nodes, and `{site}` a group of nodes on one local network. `{sender}` is the user of the connection that publishes,
-which the broker's ACL enforces.
+A topic has at most 7 slashes, and ids never contain '+', '#', '/' or dots. `{sender}` is the user of the connection
+that publishes, which the broker's ACL enforces.
 
 A node's inbox is the set of topics addressed to it. The last level, the *kind*, says what a topic carries:
 

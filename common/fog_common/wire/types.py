@@ -33,7 +33,6 @@ OptionalSlot = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 AxisLength = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 """The length of one of a tensor's axes, or -1 if it varies."""
 Finite = Annotated[float, Meta(ge=-1e300, le=1e300)]
-"""A float that is neither NaN nor infinite."""
 Moment = Annotated[float, Meta(ge=-1e100, le=1e100)]
 """A statistical moment such as a mean, bounded so that sums of its squares over all rows of data stay finite."""
 AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or infinite")]
@@ -87,7 +86,6 @@ Texts = Items[Text]
 Names = FleetItems[Text]
 """The names of columns or classes, as the user wrote them."""
 Dims = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
-"""The shape of a tensor."""
 NonNegativeInts = FleetItems[NonNegativeInt]
 ArrivalOrder = Items[tuple[SlotNumber, Round, Round]]
 """The updates of an asynchronous round in order of arrival. Each is (slot, the slot's training iteration, the round

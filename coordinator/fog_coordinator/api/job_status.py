@@ -103,7 +103,6 @@ MAX_ROUNDS = 2000
 MAX_ARRIVALS = 50_000
 """The most per-update entries (arrivals in asynchronous rounds, and slots' gains in the metric) in one reply."""
 MAX_ABSENT_SLOTS = 30
-"""The most absent slots that a reply lists for one round."""
 SHOW_ENDED_FOR_S = 300.0
 """How long an ended job is still shown beside the running ones."""
 

@@ -1,8 +1,7 @@
 """The coordinator's handlers for requests to the model registry. A repeated request has no further effect.
 
-A reference (`ref`) such as `digits:3` names one version of a model. A file is uploaded first, and then *pushed* to make
-it a version, whose `source` it is. It may be a model, a Python module, or base (pretrained) weights. A pushed model
-must pass a *check*, in which a child process converts it to ONNX.
+A file is uploaded first, and then *pushed* to make it a version, whose `source` it is. It may be a model, a Python
+module, or base (pretrained) weights. A pushed model must pass a *check*, in which a child process converts it to ONNX.
 """
 
 from __future__ import annotations

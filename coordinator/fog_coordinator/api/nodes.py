@@ -1,9 +1,7 @@
 """Builds the summary and the details of a node, which the coordinator shows to operators. It changes nothing.
 
-A node's `profile` is what its agent has announced, including its tier and its site. It runs one worker process for each
-of its jobs, and an *assignment* places one of a job's tasks, such as its server or a trainer, on the node. A task is
-*movable* unless its training data binds it to the node. A node is `leaving` while it is drained or its agent shuts
-down.
+A node's `profile` is what its agent has announced, including its tier and its site. A task is *movable* unless its
+training data binds it to the node. A node is `leaving` while it is drained or its agent shuts down.
 """
 
 from __future__ import annotations

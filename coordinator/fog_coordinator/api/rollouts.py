@@ -1,9 +1,9 @@
 """The coordinator's handlers for requests to start, control and read a rollout.
 
-A rollout switches a serving job to another version of its model. Canary nodes try the new version first, and *gates*
-are the checks that it must pass there: on *shadowed* (copied) requests or, with `policy.labels`, on labelled examples.
-To *promote* a rollout is to go on to all nodes, which the job's `roster` lists. A node that has missed a switch is
-*lagging*. A rollout has *settled* once it has ended, either way. A refused or repeated request changes nothing.
+Canary nodes try the new version first, and *gates* are the checks that it must pass there: on *shadowed* (copied)
+requests or, with `policy.labels`, on labelled examples. To *promote* a rollout is to go on to all nodes, which the
+job's `roster` lists. A node that has missed a switch is *lagging*. A rollout has *settled* once it has ended, either
+way. A refused or repeated request changes nothing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reports what each data source adds to a model that combines several, and its share of the job's traffic.
 
-A *source* is one *view* (a set of features) of the data. It is held by one node in a numbered *slot*; tasks without
-data have a negative slot. The task that closes the job's rounds reports the values among each round's metrics
-(`numbers`).
+A *source* is one *view* (a set of features) of the data. The task that closes the job's rounds reports the values among
+each round's metrics (`numbers`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Builds the aggregation tree that operators see, for a job, an unsubmitted job file, or the fleet.
 
-The nodes with data are its leaves, *cluster heads* aggregate the updates of their children, and the *root* aggregates
-all. A task's `incarnation` is 0 unless a worker runs it. From lowest to highest, the tiers are thing, edge, fog and
-cloud.
+A task's `incarnation` is 0 unless a worker runs it.
 """
 
 from __future__ import annotations

@@ -66,7 +66,6 @@ class JobWait(Struct, frozen=True):
     awaited_tasks: tuple[str, ...] = ()
     """The tasks that the reporting task waits for."""
     reported_at: float = 0.0
-    """When the task made its report."""
 
 
 def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:

@@ -1,11 +1,10 @@
 """The coordinator's state of all jobs and nodes, and the few operations by which events change it.
 
 To *reconcile* a job is to bring its table up to date, and *admission* starts the jobs that wait for nodes. A job is
-*placed* while it occupies nodes. `Desired` is the message that tells a node what to run.
+*placed* while it occupies nodes.
 
-The *journal* is the durable copy of this state, stored as *rows*. This module does no I/O: it queues rows and messages
-as *effects*, which its caller performs in order. `job_table` holds an `entry` for every job, with the job's log and
-telemetry counters.
+This module does no I/O: it queues rows and messages as *effects*, which its caller performs in order. `job_table` holds
+an `entry` for every job, with the job's log and telemetry counters.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Builds the excerpt of a job's placement table that the coordinator sends to each node (ADR 23).
 
-A table has one row (a `Peer`) for each task of the job, which says where the task runs. A task without data has a
-negative `slot`. `TableVisibility` sorts the rows into groups, and says which groups each node needs. A node whose rows
-are unchanged in a new view keeps its excerpt, and with it the older view. To know whether they agree on the rows that
-both have, two nodes therefore need each other's views. An excerpt gives `base_view`, the last view that was sent to all
-nodes, and lists in `views` those of its nodes that have a newer one.
+A task without data has a negative `slot`. `TableVisibility` sorts the rows into groups, and says which groups each node
+needs. A node whose rows are unchanged in a new view keeps its excerpt, and with it the older view. To know whether they
+agree on the rows that both have, two nodes therefore need each other's views. An excerpt gives `base_view`, the last
+view that was sent to all nodes, and lists in `views` those of its nodes that have a newer one.
 
 In a `Placement`, `buddies` maps a task to the node that holds the replica of its checkpoints, and `fetch` maps it to
 the node from which it must fetch its checkpoint. `ingress` names the clients that may send requests, and `places` has

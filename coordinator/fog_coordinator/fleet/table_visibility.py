@@ -1,8 +1,6 @@
 """Decides which rows of a job's placement table each node needs (ADR 23).
 
-The coordinator sends each node only those rows. A table has one row (a `Peer`) per task. A task without data has a
-negative `slot`. A *cluster head* aggregates its children's updates, in `layer` 1 or above, and the *root* aggregates
-all.
+The coordinator sends each node only those rows. A task without data has a negative `slot`.
 
 Rows belong to named groups, and a node always needs whole groups. A node knows
 

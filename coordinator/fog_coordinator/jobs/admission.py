@@ -60,7 +60,6 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
 MAX_NAMED_NODES: Final = 20
-"""The most nodes that one line of the log names."""
 
 
 def parse_job_spec(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:

@@ -70,8 +70,7 @@ class BudgetUsage(Struct, frozen=True):
 def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:
     """Warn when `WARNING_RATIO` of a budget is used, and stop the job with its current model when all of it is.
 
-    `reporters` are the nodes that have just reported new usage. Only their per-node budgets are checked. `entry`
-    holds the job's state (`job`) and its job file (`file`). `fleet_state` logs events and writes jobs to the database.
+    `reporters` are the nodes that have just reported new usage. Only their per-node budgets are checked.
     """
     job = entry.job
     if job.state != RUNNING or job.stop_reason or entry.file.budgets == NO_BUDGETS:

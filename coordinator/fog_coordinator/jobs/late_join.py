@@ -1,8 +1,7 @@
 """Lets nodes that come online late take part in a training job that the coordinator has already placed.
 
-A newcomer needs a slot; `job.roster` lists the node of each. It takes over an abandoned slot or gets a new one. An
-assignment records the node of one task. `entry` holds the job together with its parsed job file and training method.
-This module does no I/O.
+A newcomer needs a slot; `job.roster` lists the node of each. It takes over an abandoned slot or gets a new one. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,8 +27,7 @@ def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float)
     """Return the slots whose node never came or has been gone for long, in order.
 
     A slot whose data is local to its node is never freed once its task has run. A slot without data is not listed
-    either, because its task moves by itself. No slot is free in a job that names its nodes or serves a model. `rules`
-    holds the coordinator's timeouts.
+    either, because its task moves by itself. No slot is free in a job that names its nodes or serves a model.
     """
     if entry.file.nodes.select.names or entry.job.serves:
         return []
@@ -58,10 +56,7 @@ def has_slot(job: Job, node: str) -> bool:
 def eligible_newcomers(
     entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str], node_table: NodeTable
 ) -> list[Node]:
-    """Return those of the nodes that may take a slot of the job and have none yet.
-
-    `busy_nodes` maps each occupied node to the job that occupies it.
-    """
+    """Return those of the nodes that may take a slot of the job and have none yet."""
     candidates = [
         node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)
     ]

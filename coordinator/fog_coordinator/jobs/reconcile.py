@@ -1,7 +1,6 @@
 """Keeps the placement of each job in line with the state of its nodes, and decides when a job can begin.
 
-Reconciling brings the table up to date after nodes have come, gone or begun to leave. An `entry` holds a job with its
-parsed job file and this process's bookkeeping. This module does no I/O.
+Reconciling brings the table up to date after nodes have come, gone or begun to leave. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ A *free* task, such as the server, is tied neither to a node's data nor to the a
 plan is revised with the workers' measurements of their nodes and of the model's blocks (groups of layers). While the
 job runs, a task moves if another node has been better for long enough.
 
-Throughout, `file` is the job file, and `busy_nodes` maps each occupied node to the job that occupies it. This module
-does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Checks that the result which a node delivers to the coordinator is plausible for its job.
 
 A job's root task, such as the FedAvg server, is trusted to compute the model. What it reports about the rounds, the
-metrics (`numbers` in a round's record) and the model's tensors is checked. An `entry` holds the job with its job file
-and the history of its reported rounds. This module does no I/O.
+metrics (`numbers` in a round's record) and the model's tensors is checked. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -67,8 +66,6 @@ def result_problem(
 
     Args:
         reason: Why the job has failed according to its root, or '' if it has succeeded.
-        metrics: The final metrics.
-        rounds: The round records that came with the result.
         models: The final weights under key 0, and the kept weights of earlier rounds under their round. A value of None
             means that the weights did not arrive.
         current_layout: From `agreed_layout`. It is valid besides the one that the job began with.

@@ -1,7 +1,6 @@
 """Replaces the aggregation tree of a running job with `topology: auto` if a cheaper one exists (ADR 71).
 
-The coordinator calls this after a round has closed. The tree's inner nodes are cluster heads, and its root makes each
-round final. This module does no I/O.
+The coordinator calls this after a round has closed.
 """
 
 from __future__ import annotations

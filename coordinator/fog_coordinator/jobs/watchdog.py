@@ -1,8 +1,7 @@
 """Runs the coordinator's periodic checks for what no event announces, such as silent nodes and overdue tasks.
 
 One pass of these checks is a *sweep*. It also hands out free slots, whose nodes `job.roster` lists. To *reconcile* a
-job is to bring its placement table up to date. An `entry` holds a job with its job file and this process's bookkeeping.
-This module does no I/O.
+job is to bring its placement table up to date. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
 """Validates what reaches the coordinator from the MQTT broker, hands it to the core, and encodes the core's messages.
 
-The core holds the coordinator's state, which a database called the journal makes durable, and makes its decisions.
 Neither it nor this module does I/O: an effect describes I/O that the caller must perform. A user is an account at the
 broker, of a node or of an operator.
 
@@ -137,10 +136,7 @@ class Exchange:
         """Create the exchange for a core.
 
         Args:
-            fleet: The name of the deployment, which is part of its MQTT topics.
-            incarnation: A number that grows with every start of the coordinator.
             publish: Sends a probe or a frame of a chunked transfer, given as topic and payload, with QoS 0.
-            space: Where large incoming blobs are kept.
         """
         self._core = core
         self._fleet = fleet

@@ -45,11 +45,7 @@ class ReadOnlyExchange(Exchange):
         publish: Callable[[str, bytes], None],
         space: LargeBlobSpace | None = None,
     ) -> None:
-        """Take the same arguments as `Exchange`.
-
-        `fleet` is the deployment's name, `incarnation` grows with each start of the coordinator, and `space` stores
-        large incoming blobs.
-        """
+        """Take the same arguments as `Exchange`."""
         super().__init__(fleet, core, incarnation, publish, space)
         core.broker_users.only_blocks = core.revocations.unstored
         self._unknown_nodes = UnknownNodes(core.rules.resend_s)

@@ -1,8 +1,7 @@
 """Authorises an operator's request to the coordinator, passes it to its handler, and writes the audit log.
 
-Requests come from the command-line tool `fogctl` and other API clients. An invalid argument is answered with a one-line
-error and exit code 2. `core` holds the coordinator's state. This module does no I/O: replies are queued in the core as
-effects, which the caller performs.
+An invalid argument is answered with a one-line error and exit code 2. This module does no I/O: replies are queued in
+the core as effects, which the caller performs.
 """
 
 from __future__ import annotations

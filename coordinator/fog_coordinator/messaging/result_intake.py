@@ -101,13 +101,10 @@ class ResultIntake:
         """Create the intake without any inbox.
 
         Args:
-            fleet: The name of this coordinator's group of nodes.
-            incarnation: A number that grows with every start of the coordinator.
             publish: Sends an outgoing frame, given as topic and payload.
             address_of: Given a job and a node, returns the node's (site, tier) if it may deliver the result, or else
                 None. A site is a local network, and a tier is a kind of node, such as edge or cloud.
             sealer_of: Returns the object that encrypts and decrypts a job's frames, or None if they are not encrypted.
-            space: Where large incoming blobs are kept.
         """
         self._fleet = fleet
         self._address_of = address_of

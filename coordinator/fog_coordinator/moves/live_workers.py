@@ -4,8 +4,7 @@ A task with training data gets time to return after an outage, or to finish its 
 an orderly way). A *movable* task, one without data, gets neither.
 
 An assignment holds the incarnation that runs the task, or 0 if the task is not live. An *instance* of a task is its run
-in one incarnation on one node. It is identified by the view in which it went live. `rules` holds the coordinator's
-timeouts. This module does no I/O.
+in one incarnation on one node. It is identified by the view in which it went live. This module does no I/O.
 """
 
 from __future__ import annotations

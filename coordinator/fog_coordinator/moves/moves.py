@@ -10,9 +10,8 @@ read: a neighbour takes over its slot. Any other task is *movable*, including th
 - If no replica was ever made, it restarts from scratch elsewhere after `orphan_after_s`.
 - A task of a chain always moves in the end (see `plan_recovery`).
 
-Throughout, `busy` maps each node that is occupied to the other job that occupies it, and `rules` holds the timeouts. An
-assignment's `incarnation` identifies the worker process that runs the task, and is 0 if none does. This module does no
-I/O.
+Throughout, `busy` maps each node that is occupied to the other job that occupies it, and `rules` holds the timeouts.
+This module does no I/O.
 """
 
 from __future__ import annotations

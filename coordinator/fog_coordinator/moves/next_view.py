@@ -1,7 +1,6 @@
 """Computes the next version, or *view*, of a job's placement table: which tasks are live, and on which nodes.
 
-The coordinator sends the table to the job's nodes. A task whose assignment has incarnation 0 is not live. An *instance*
-of a task is its run in one incarnation on one node. This module does no I/O.
+An *instance* of a task is its run in one incarnation on one node. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decides when, and from which checkpoint, a job's task resumes elsewhere after its node is gone.
 
-`rules` holds the coordinator's timeouts. This module does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations

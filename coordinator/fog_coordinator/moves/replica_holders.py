@@ -1,6 +1,6 @@
 """Chooses, for each task of a job, another node to keep a replica of its checkpoints in case its own node is lost.
 
-An assignment's `incarnation` is 0 while no worker runs the task. This module does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def update_replica_holders(
     """Bring `job.replica_holders` up to date, and return lines for the job's log.
 
     Once the job has begun, the holders stay as they are while no task runs. A node counts as lost only after it has
-    been absent for `rules.move_after_s`. `busy` maps each occupied node to the other job that occupies it.
+    been absent for `rules.move_after_s`.
     """
 
     def is_running(assignment: Assignment) -> bool:

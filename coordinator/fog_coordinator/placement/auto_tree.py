@@ -3,8 +3,8 @@
 A tree maps each node to its parent, and its first key is the root. A head is an inner node, which averages the updates
 of its cluster; a tree without heads is a star. The leaves train on the slots, whose nodes `job.roster` lists.
 
-An assignment's `binding` says what ties its task to its node: a "slot", the "tree", or nothing ("free"). Throughout,
-`file` is the job file. This module does no I/O.
+An assignment's `binding` says what ties its task to its node: a "slot", the "tree", or nothing ("free"). This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from fog_learning.job.sections import JobFile, PlacementSection, Topology
 from fog_learning.protocols.tree.mode_choice import LinkCosts
 
 HEAD_ROLE: Final = "aggregator"
-"""The role of a cluster head's task."""
 MAX_CLUSTERS_SHOWN: Final = 8
 """The maximum number of clusters that an explanation lists."""
 
@@ -67,8 +66,6 @@ def best_tree(
     job: Job, file: JobFile, node_table: NodeTable, busy_nodes: Mapping[str, str]
 ) -> tuple[Parents, float, float | None]:
     """Search for the best tree of a job that already has assignments.
-
-    `busy_nodes` maps each occupied node to the other job that occupies it.
 
     Returns:
         The best tree, its objective value, and that of the current tree (None if that is not a valid tree).

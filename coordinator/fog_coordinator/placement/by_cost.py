@@ -8,7 +8,7 @@ if the costs are known, and otherwise the nodes' rank (`node_sort_key`) and memo
   layers). Nothing has been trained yet, so the cut may change too.
 - `moves_while_running` decides while the job runs. Only tasks can move then, by an orderly handover.
 
-Throughout, `file` is the job file. This module does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,9 +47,6 @@ def place_by_rank(
     spreads: bool = False,
 ) -> tuple[dict[str, Node], str | None]:
     """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
-
-    If a task does not fit beside those placed before it, all tasks are placed together by a search, which is exact up
-    to MAX_EXACT_ASSIGNMENTS combinations.
 
     Args:
         tasks: The free tasks.

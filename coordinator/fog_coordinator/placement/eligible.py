@@ -3,7 +3,7 @@
 All parts of the coordinator that place or move tasks ask here, so that they agree. `refusals` returns every reason
 against, each with a fixed kind and a text for the user. An empty result means that the node is eligible.
 
-A node's profile is what it has announced about itself. This module does no I/O.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -175,10 +175,7 @@ def can_train(node: Node | None) -> bool:
 
 
 def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> tuple[Refusal, ...]:
-    """Return every reason why the node cannot take the task, or () if it can.
-
-    `busy_nodes` maps each occupied node to a job that occupies it.
-    """
+    """Return every reason why the node cannot take the task, or () if it can."""
     if absence := absence_refusal(node):
         return (absence,)
     assert node is not None

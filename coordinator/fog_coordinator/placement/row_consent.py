@@ -1,7 +1,6 @@
 """Works out between which nodes of a job rows of training data may be sent, in methods that offload samples.
 
-A node's terms are its policy for sharing and receiving rows; the rules are in `fog_common.wire.data.consent`. An
-assignment puts one of the job's tasks on a node, and has a `slot` of 0 or more if that task holds training data. This
+A node's terms are its policy for sharing and receiving rows; the rules are in `fog_common.wire.data.consent`. This
 module does no I/O.
 """
 
@@ -19,7 +18,6 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.job.sections import Privacy
 
 MAX_NAMED_RECEIVERS: Final = 20
-"""The maximum number of receivers that one refusal lists."""
 
 
 def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:

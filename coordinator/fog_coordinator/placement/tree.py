@@ -1,7 +1,7 @@
 """Builds a job's aggregation tree: which nodes head clusters, and which cluster each node belongs to. Does no I/O.
 
 A head averages its cluster's updates and sends the result up, towards the root. The leaves are the slots, whose nodes
-the roster lists. From the lowest, the tiers are thing, edge, fog and cloud. The tree comes from one of three sources:
+the roster lists. The tree comes from one of three sources:
 
 - `topology.parents` names every inner node.
 - `topology.layers` gives the tier of each layer's heads (`on`) and the size of its clusters.
@@ -114,7 +114,6 @@ def plan_tree(
         topology: The job's `topology` section. The heads that `parents` names are used whatever `usable` and
             `max_clusters` say.
         usable: The nodes that may head a cluster.
-        root: The node of the job's root task.
         max_clusters: How many clusters each node may head, where that is limited.
 
     Returns:

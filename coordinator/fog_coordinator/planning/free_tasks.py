@@ -1,7 +1,6 @@
 """Lists the tasks of a job for which placement must choose a node, and estimates the memory of a worker.
 
-A free task, such as a server, is not tied to a node's data. All tasks of one job on one node run in a single worker
-process. This module does no I/O.
+A free task, such as a server, is not tied to a node's data. This module does no I/O.
 """
 
 from __future__ import annotations

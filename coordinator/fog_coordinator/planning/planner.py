@@ -114,7 +114,6 @@ class PlacementPlan(Struct, frozen=True):
     phase_seconds: Items[tuple[Text, AnyFloat]] = field(default=(), name="parts")
     """Seconds by phase."""
     round_steps: NonNegativeInt = 1
-    """The number of training steps in a round."""
     unmeasured: Names = field(default=(), name="guessed")
     """The node properties that were assumed instead of measured, such as 'pi-1: flops'."""
     assumed_energy: Names = field(default=(), name="assumed")
@@ -267,7 +266,6 @@ def best_plans(
 
     Args:
         candidates: The nodes on which free tasks may run, in any number.
-        keep: The maximum number of plans to return.
         block_reports: What a worker has measured of a custom model.
         allowed_nodes: The candidates to which each task is restricted. A task that is not listed may use any.
     """

@@ -71,7 +71,6 @@ def finish_times(work: Sequence[tuple[NodeProfile, float]], active_fraction: flo
     """Return when each (node, CPU seconds) item finishes, if all start together.
 
     Items on one machine share its cores equally. `active_fraction` is the fraction of them that works in any one round.
-    A node's `effective_facts` are its measured and declared properties, with defaults for the rest.
     """
     end_times = [seconds for _, seconds in work]
     machines = grouped(

@@ -4,8 +4,8 @@ A node with children heads a cluster, to which its own trainer belongs. The mode
 comes back. Hops that share their head's network interface, or the uplink of a site, queue behind each other. The round
 lasts as long as the slowest path from the root to a trainer and back.
 
-A node's `effective_facts` are its measured and declared properties, with defaults for the rest. Suffixes give units:
-`_s` seconds, `_bytes_s` bytes per second, `_j` joules and `_w` watts. `d2d` stands for device to device.
+Suffixes give units: `_s` seconds, `_bytes_s` bytes per second, `_j` joules and `_w` watts. `d2d` stands for device to
+device.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ Parents = dict[str, str]
 below it.
 """
 MAX_HOPS: Final = 4
-"""The maximum number of hops from a node to the root."""
 
 
 class RoundWork(Struct, frozen=True):
@@ -193,7 +192,7 @@ class TreeCosts:
 def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = ()) -> tuple[RoundWork, bool]:
     """Return the work of a round, and whether the model's size is known. If it is not, a default size is assumed.
 
-    `file` is the job file. `block_reports` is what a node has measured of each part of a user's own model.
+    `block_reports` is what a node has measured of each part of a user's own model.
     """
     try:
         spec = planner.model_spec_of(file, block_reports)

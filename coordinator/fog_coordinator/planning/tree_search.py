@@ -1,8 +1,7 @@
 """Searches with bounded effort for a cheap aggregation tree for a federated job. Does no I/O.
 
-A tree is given as `Parents`, which maps each node to its parent and the root to ''. An inner node heads a cluster,
-whose updates it averages. A tree's price is its modelled cost under the job's objective, and pruning it drops the nodes
-that have no data at or below them.
+A tree's price is its modelled cost under the job's objective, and pruning it drops the nodes that have no data at or
+below them.
 
 The search starts from a star (all nodes directly below the root) and from greedy clusterings for each likely root, then
 from random trees, and improves each by local search.
@@ -26,7 +25,6 @@ MAX_EFFORT: Final = 40_000
 MAX_START_ROOTS: Final = 8
 """The number of nodes that are tried as the root of a starting tree. With very many nodes, fewer are tried."""
 RESTARTS: Final = 60
-"""The maximum number of random starting trees."""
 SMOOTHING: Final = 0.3
 """The weight of the trainers' mean time, added to that of the slowest.
 

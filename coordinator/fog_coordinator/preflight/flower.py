@@ -1,8 +1,7 @@
 """Adds the aggregation strategy of an app written for the Flower framework to the job that runs this app.
 
 Only the nodes can read the app's code, so the coordinator learns the strategy from the reports that their workers send
-before training begins (ADR 80). An `entry` holds a job's state (`job`) and its parsed job file (`file`), whose
-`learner` section names the user's training code. This module does no I/O.
+before training begins (ADR 80). This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Checks that a job with secure aggregation or differential privacy can start on its nodes. Does no I/O.
 
-An assignment places one task of the job on a node. A task that trains has a slot, its numbered part of the training
-data, and `job.roster` lists the node of each slot. Those tasks form clusters, each aggregated by a cluster head or by
-the root. Secure aggregation sums the updates of a cluster in groups, and a node may limit its row share: the fraction
-of the training rows behind such a sum that are its own.
+A task that trains has a slot, its numbered part of the training data, and `job.roster` lists the node of each slot.
+Those tasks form clusters, each aggregated by a cluster head or by the root. Secure aggregation sums the updates of a
+cluster in groups, and a node may limit its row share: the fraction of the training rows behind such a sum that are its
+own.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from fog_learning.protocols.secure.row_share import group_count, max_row_share, 
 
 
 def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str]:
-    """Return the reasons why the job cannot start. `file` is its parsed job file.
+    """Return the reasons why the job cannot start.
 
     As a side effect, set `job.simulated` if any node derives its secrets from a seed, so that they protect nothing.
     """

@@ -1,7 +1,6 @@
 """Decides whether a placed job can start: which nodes it still waits for, and what problems they report. Does no I/O.
 
-A job is placed once each of its tasks has an assignment to a node. A task without data is "movable", and `job.roster`
-lists the nodes that hold the data.
+A task without data is "movable", and `job.roster` lists the nodes that hold the data.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The queue of model checks, which a child process of the coordinator runs one at a time. Does no I/O.
 
 A check exports a model version to ONNX, or validates a file that a user has pushed (uploaded) or an export that a node
-claims to have made. It stays in the journal until it is done, so it survives a restart. Writes to the journal and the
-start of a check are queued as effects, which the caller carries out.
+claims to have made. It stays in the journal until it is done, so it survives a restart.
 """
 
 from __future__ import annotations

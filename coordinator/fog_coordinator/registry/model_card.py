@@ -32,7 +32,6 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     """Build the model card of a job that has started.
 
     Args:
-        entry: The job with its parsed job file, its learning method and its history of rounds.
         kept_round: The earlier round whose weights were kept and are described, or 0 for the last round.
         final_records: The records of rounds that are not in the job's history yet.
     """

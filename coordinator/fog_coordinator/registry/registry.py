@@ -1,7 +1,4 @@
-"""The coordinator's model registry: versions by name and number, with their tags and exports. Does no I/O.
-
-It is loaded from the journal, and puts its writes into a queue of effects that the caller carries out.
-"""
+"""The coordinator's model registry: versions by name and number, with their tags and exports. Does no I/O."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Picks out the parts of a job's result that go into the coordinator's file store. Does no I/O.
 
-A node sends the result when the job ends. Its `refs` map names to blobs. The job's method (its algorithm) says whether
-to expect a trained model or ONNX exports of one.
+A node sends the result when the job ends. Its `refs` map names to blobs.
 """
 
 from __future__ import annotations
@@ -45,7 +44,6 @@ def result_files(method: Method, result: Result, weights: str, contents: Mapping
     """Return the files to store from a job's result.
 
     Args:
-        result: The result as the node sent it.
         weights: The digest of the result's model, or an empty string.
         contents: The bytes that came with the result, by digest.
 

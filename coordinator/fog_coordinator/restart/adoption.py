@@ -1,8 +1,7 @@
 """Adoption: recovers jobs from the nodes after the coordinator's journal was lost or rolled back.
 
-The table has one row per task, which is a `Peer` on the wire and an `Assignment` in the coordinator. A task is *live*
-while a worker runs it. Nodes keep the tables that they were sent, and can send them back. A `JobEntry` is the
-coordinator's own record of a job. This module does no I/O.
+The table has one row per task, which is a `Peer` on the wire and an `Assignment` in the coordinator. Nodes keep the
+tables that they were sent, and can send them back. This module does no I/O.
 
 **Training jobs.** Few nodes have the full table (ADR 23). If none of them sends it within `TABLE_TIMEOUT_S`, a partial
 table from another node replaces the corresponding rows of the coordinator's older one. A job that the coordinator does

@@ -1,8 +1,7 @@
 """Adopts (recovers) a serving job's state from its nodes, after the coordinator's journal was lost or rolled back.
 
-Each node sends back its *deployment*, which names the *releases* that it was told to serve. A release is a model
-version with its ONNX export, input scaling and early exits. A *rollout* is the job's switch to another version, and a
-node that failed to follow has the job's version as its `stable_release`.
+A *rollout* is the job's switch to another version, and a node that failed to follow has the job's version as its
+`stable_release`.
 
 If the model is split across nodes, an *entry* task takes the requests and passes them along a *chain* of *helpers*,
 which compute the later layers. The *cuts* say where the model is split. This module does no I/O.

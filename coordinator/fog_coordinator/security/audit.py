@@ -17,7 +17,6 @@ from fog_common.wire.text import printable
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 MAX_ENTRIES: Final = 5000
-"""Beyond this number, the oldest entries are dropped."""
 MERGE_WINDOW_S: Final = 3600.0
 """Refusals of the same user and command within this time share an entry, so that a flood cannot push out the others."""
 MAX_SERIES_S: Final = 86_400.0

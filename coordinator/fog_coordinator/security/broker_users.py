@@ -60,7 +60,6 @@ class BrokerUsers:
         self._awaits_response = False
         """Whether the last batch has no answer yet."""
         self._batch_users: list[str] = []
-        """The users that the last batch changes."""
         self._due_at: float | None = None
         """When the next batch is due. 0 means at once, and None that there is nothing to do."""
         self._unconfirmed_since: float | None = None

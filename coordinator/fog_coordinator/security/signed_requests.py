@@ -39,7 +39,6 @@ REQUEST_RETENTION_S: Final = 2 * MAX_REQUEST_AGE_S
 REMEDY: Final = "name the files of `fogctl broker init --operator {user}` under `identity:` in fogctl.yaml"
 MAX_STORED_ERRORS: Final = 2000
 MAX_TEXT_CHARS: Final = 64_000
-"""The length limit of the wire type `Text`."""
 
 
 class ErrorDetailsTable:

@@ -34,7 +34,6 @@ class UserListing(Struct, frozen=True):
     """The broker's answer to a batch of changes."""
 
     batch: str
-    """The id of the batch."""
     markers: dict[str, str] | None
     """Each user's marker (see UserChange), or None if the users could not be listed."""
     error: str | None = None

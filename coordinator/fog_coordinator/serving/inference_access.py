@@ -1,9 +1,8 @@
 """Lets operators send inference requests directly to the nodes of serving jobs. Does no I/O.
 
-A job runs as tasks, each assigned to a node. The tasks that take requests have a slot, a number from 0 up. They accept
-requests only from the users in the job's `ingress` table, which maps each user to the roles that it may address. Nodes
-learn of a change with the job's next view, the next revision of its placement. A user is added once, however many
-sessions and requests it has.
+The tasks that take requests have a slot, a number from 0 up. They accept requests only from the users in the job's
+`ingress` table, which maps each user to the roles that it may address. A user is added once, however many sessions and
+requests it has.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ from fog_coordinator.state.jobs.serving_reports import serving_state
 MAX_USERS: Final = 100
 """The size limit of a job's ingress table. One more user evicts the oldest, who is admitted again when it next asks."""
 MAX_TARGETS: Final = 32
-"""The maximum number of tasks listed in one reply."""
 
 
 class InferenceAccess:

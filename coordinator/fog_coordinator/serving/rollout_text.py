@@ -1,6 +1,5 @@
 """Describes a rollout, a serving job's switch to another model version: where it stands, and what the user can do.
 
-Gates are the thresholds that the new version must meet there before it is promoted to answer requests.
 `rollout.transitions` holds the nodes that take part. A rollout is stalled if it has long waited for requests or nodes,
 or awaits an operator's promotion. It has settled once it is done or rolled back. This module does no I/O.
 """

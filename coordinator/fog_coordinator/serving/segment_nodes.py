@@ -1,14 +1,12 @@
 """Chooses the helper nodes for split inference. Does no I/O.
 
-In split inference a model is cut into segments of consecutive blocks of layers. Each entry or helper has an assignment,
-which places a task of the job on the node. Entries are numbered by their slot and listed in `job.roster`. Helpers have
-the slot -1, and a role that is "free": bound to no particular node.
+In split inference a model is cut into segments of consecutive blocks of layers. Entries are numbered by their slot and
+listed in `job.roster`. Helpers have the slot -1, and a role that is "free": bound to no particular node.
 
 Each entry has a few helpers, so that their speeds and links can be measured, and they are ready when the model is cut
-differently: first the best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to
-high. Unless the job's `placement` section sets constraints, a helper is of a higher tier than its entry, and is either
-in the same site or a fog or cloud node. An entry that is too small for the model may also use the nodes of its own tier
-and site.
+differently: first the best of each tier, then the runners-up. Unless the job's `placement` section sets constraints, a
+helper is of a higher tier than its entry, and is either in the same site or a fog or cloud node. An entry that is too
+small for the model may also use the nodes of its own tier and site.
 """
 
 from __future__ import annotations
@@ -74,10 +72,7 @@ def restore_capacities(job: Job, node_table: NodeTable) -> None:
 
 
 class HelperPool:
-    """A snapshot of the nodes that could be helpers in one job.
-
-    `file` holds the job's settings, and `method` describes its kind of job, with the roles.
-    """
+    """A snapshot of the nodes that could be helpers in one job."""
 
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
         self._job = job

@@ -26,7 +26,6 @@ from fog_coordinator.state.problem_texts import merge_problems
 from fog_learning.job.sections import JobFile
 
 MAX_NAMED_SOURCES: Final = 3
-"""The most missing sources that one error explains."""
 
 
 def selected_nodes(job: Job, file: JobFile, nodes: Iterable[Node]) -> list[Node]:

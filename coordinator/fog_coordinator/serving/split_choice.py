@@ -1,9 +1,8 @@
 """Chooses the helpers and the chains of one entry in split inference, from the latest reports. Does no I/O.
 
-Each entry or helper runs one task of the job. A chain is the sequence of tasks that a request passes, with the blocks
-that each computes. A hop is its step to a helper, and a cut the point in the model at which that happens. An entry has
-one current chain per model version. The version's export is its ONNX form, whose `borders` has one item per block, by
-the block's name.
+A chain is the sequence of tasks that a request passes, with the blocks that each computes. A hop is its step to a
+helper, and a cut the point in the model at which that happens. An entry has one current chain per model version. The
+version's export is its ONNX form, whose `borders` has one item per block, by the block's name.
 
 - The first chain is a guess, or the entry alone. Once its nodes have measured blocks and links, the best chain replaces
   it at once.

@@ -1,8 +1,7 @@
 """Drives split inference: reviews where serving jobs cut their models, and stores and publishes the changes (ADR 33).
 
-A chain is the sequence of helpers that a request passes. Each node has an assignment, which places a task of the job on
-it, and only those of entries have a slot. Changes are published by raising the job's view. A `JobEntry` is unrelated to
-entry nodes: it is the coordinator's record of a job.
+A chain is the sequence of helpers that a request passes. Changes are published by raising the job's view. A `JobEntry`
+is unrelated to entry nodes: it is the coordinator's record of a job.
 
 The work is done in sweeps, the coordinator's periodic passes, and never on a heartbeat. A sweep reviews a bounded
 number of entries: first the urgent ones, which a change has affected, then the next ones in round-robin order. This

@@ -50,7 +50,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     config: str
     """The name of the coordinator's configuration file in `config/`. It is empty if the backup has none."""
     state_dir: str
-    """The value of `state_dir` in that file."""
     journal_url: bool
     """Whether that file sets `journal`, the URL of a database to use in place of the SQLite file in `state_dir`."""
     elsewhere: dict[str, str]
@@ -130,10 +129,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
 def _download_shared_only_files(
     config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore
 ) -> dict[str, Path]:
-    """Download the files that exist only in the object store, and return their paths by archive name.
-
-    The coordinator shares that store with the standby coordinators that can take over from it.
-    """
+    """Download the files that exist only in the object store, and return their paths by archive name."""
     if config.store is None:
         return {}
     store = open_store(config.store, config.fleet)

@@ -141,10 +141,7 @@ class RabbitMQUsers:
     def __init__(
         self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True
     ) -> None:
-        """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing.
-
-        The leader is the coordinator that holds the lease, the time-limited right to act for the fleet.
-        """
+        """Set up the client. `is_leader` is asked before every call, as a standby coordinator must change nothing."""
         self._endpoints = deque(broker.endpoints)
         self._config = config
         self._fleet = fleet

@@ -30,7 +30,6 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
     """Restore a backup, and return its manifest.
 
     Args:
-        file: The archive.
         state: The state folder, which the caller has locked.
         config: The folder for the configuration and keys, or None to leave them out.
 

@@ -1,8 +1,7 @@
 """The coordinator's event loop. One thread reads the inbox queue, owns the core, and performs the core's effects.
 
-The core holds the state and makes all decisions, but does no I/O. It returns effects instead, which describe what to
-write to the journal and what to send. The exchange sits between the core and the bus, the connection to the MQTT
-broker: it validates what arrives and encodes what is sent.
+The exchange sits between the core and the bus, the connection to the MQTT broker: it validates what arrives and encodes
+what is sent.
 
 Several coordinators may share a journal and a store of files. Then only the holder of a lease leads, and its term, a
 number that rises with each new leader, lets the nodes ignore former leaders.
@@ -82,7 +81,6 @@ SCRAPED_PERSIST_INTERVAL_S: Final = 1.0
 BATCH_S: Final = 0.05
 """The longest time for which queued messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0
-"""The delay before a failed write is tried again."""
 SAVED_ROUND_FIELDS: Final = ("round", "closed_at", "updates", "examples", "numbers")
 """The fields of each round that go into a result's JSON file. "numbers" holds the round's metrics."""
 

@@ -1,9 +1,8 @@
 """Keeps the coordinator's local folder of files as a full copy of the store that it shares with a standby (ADR 69).
 
-The files, such as models, are named by their digest. The core, which makes the coordinator's decisions, works on the
-folder. A background thread copies in both directions, so a slow or unreachable store does not block the core. The
-journal refers to a file only once `is_shared` is true for it. Only the leader, the coordinator that holds the lease,
-writes to the store or deletes from it.
+The files, such as models, are named by their digest. A background thread copies in both directions, so a slow or
+unreachable store does not block the core. The journal refers to a file only once `is_shared` is true for it. Only the
+leader, the coordinator that holds the lease, writes to the store or deletes from it.
 """
 
 from __future__ import annotations

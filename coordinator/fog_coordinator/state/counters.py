@@ -2,8 +2,8 @@
 
 Each process (a node's agent, or a job's worker there) counts from zero. A total is `base`, the counts of the processes
 that have ended, plus the last values of the live process. The journal stores both together with the name of the
-process. After a restart of the coordinator, a live process therefore adds only what it has counted since. A worker
-process is named by its incarnation. This module does no I/O.
+process. After a restart of the coordinator, a live process therefore adds only what it has counted since. This module
+does no I/O.
 """
 
 from __future__ import annotations

@@ -12,9 +12,7 @@ from fog_coordinator.state.jobs.history import LogLine
 from fog_coordinator.state.nodes.node import Node
 
 MAX_EVENTS: Final = 1000
-"""The number of events that are remembered."""
 MAX_TEXT_CHARS: Final = 500
-"""The length to which the text of an event is cut."""
 
 
 class TraceEvent(Struct, frozen=True):
@@ -61,8 +59,7 @@ class DebugTrace:
 def worker_lines(node: Node | None) -> list[str]:
     """Describe each worker on the node in a line such as 'digits: ready, incarnation 2, view 5'.
 
-    Here `digits` is the job. The incarnation rises each time the worker is started, and the view is the version of the
-    job's placement of tasks that the worker has applied.
+    Here `digits` is the job.
     """
     if node is None:
         return []

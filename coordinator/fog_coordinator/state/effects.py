@@ -60,7 +60,6 @@ class SendToNode(Struct, frozen=True):
 
     node: str
     site: str
-    """The node's local network, which is part of its topics."""
     message: ControlMessage
     kind: str = CONTROL
     """The last level of the MQTT topic, which says what the message carries."""

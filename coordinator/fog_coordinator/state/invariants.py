@@ -2,9 +2,6 @@
 
 A task is *live* while it has an incarnation, the non-zero number of the worker process that runs it. `roster` has the
 node of each slot. The job's *clock* counts the time for which it has run.
-
-If a model is served split across nodes, an *entry* task takes requests, and passes them along a *chain* of *helpers*,
-which compute later blocks of the model. A `JobEntry` is unrelated to that: it is a job together with its history.
 """
 
 from __future__ import annotations

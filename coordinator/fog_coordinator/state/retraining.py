@@ -28,7 +28,6 @@ class Loop(Struct):
     """The retraining loop of one model, with its most recent cycles."""
 
     file: LoopFile
-    """The loop's settings, from the user's loop file."""
     user: ShortStr
     started_at: Finite
     stopped: bool = False

@@ -1,8 +1,6 @@
 """The coordinator's timeouts and limits.
 
-The coordinator places each job's tasks, such as a server and its trainers, on nodes, and records that in the job's
-placement table. A task with data is bound to its node, while the others can move. The root task is the one that closes
-the rounds and delivers the model.
+A task with data is bound to its node, while the others can move.
 """
 
 from __future__ import annotations
@@ -16,7 +14,6 @@ class Rules(Struct, frozen=True):
     """The coordinator's timeouts and limits. All times are in seconds."""
 
     heartbeat_s: float = 5.0
-    """The time between two heartbeats of an agent."""
     grace_s: float = 5.0
     """A node counts as offline once it has been silent for three heartbeats plus this time."""
     coalesce_s: float = 0.15

@@ -1,7 +1,6 @@
 """Samples a node's load, memory, temperature, traffic and energy, for its heartbeats to the coordinator.
 
-This runs in the daemon of the node's agent, which has one worker process for each job. Counters named `ctl_…` are the
-daemon's own control traffic, and those named `data_…` are the workers' traffic.
+Counters named `ctl_…` are the daemon's own control traffic, and those named `data_…` are the workers' traffic.
 """
 
 from __future__ import annotations

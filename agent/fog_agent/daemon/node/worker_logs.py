@@ -23,7 +23,6 @@ AGENT_LOG_FILE: Final = "agent.log"
 MAX_LOG_BYTES: Final = 1_000_000
 """The size at which JOB.log is renamed to JOB.log.old, replacing the previous one."""
 MAX_LINE_BYTES: Final = 4096
-"""The length at which a worker's line is split."""
 
 
 class LogFile:

@@ -34,7 +34,6 @@ from fog_learning.serving.inference.checks import IMAGE_MAGIC_BYTES
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, tensor_bytes
 
 MAX_MESSAGE_BYTES: Final = 1_000_000
-"""The size limit of a request and of a reply."""
 MAX_PENDING_PER_DEVICE: Final = 8
 """How many requests one device may have open, so that it cannot fill the task's queue on its own."""
 

@@ -16,7 +16,6 @@ from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
 
 MAX_MESSAGE_BYTES: Final = 8192
-"""The largest event or status."""
 MAX_LISTED_CLASSES: Final = 32
 """This many of a detector's classes get a sensor in Home Assistant, and are in `counts` however long that gets."""
 _MAX_WARNING_CHARS: Final = 300

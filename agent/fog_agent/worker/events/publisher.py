@@ -83,7 +83,6 @@ class EventPublisher:
         names_machines: Whether the source's filter has a placeholder.
         counts_parts: Whether each answer is for another part. It is then an event, whatever `hold_s`.
         job: The job's name and submission time. The daemon clears the retained topics when that job has ended.
-        clock: A monotonic clock.
 
     Raises:
         ConfigError: The broker has no `publish_under`, a name is not an id, or a credential cannot be read.

@@ -59,7 +59,6 @@ SLOW_REQUESTS_PER_S: Final = 2.0
 IDLE_AFTER_S: Final = 5.0
 """A node counts as idle once it has answered no request for this long."""
 MAX_PENDING_FEEDBACK: Final = 32
-"""How many messages with labels may wait for the thread."""
 LABELS_FAILED: Final = "an internal error kept the node from storing the labels; the worker's log has the details"
 FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deployment | None]]
 """A function that returns a random sample of the requests answered since its last call, and what is served now.

@@ -1,7 +1,6 @@
 """Writes the snapshot of the labelled rows on which a retraining job trains.
 
-The rows are samples of inference requests that this node has captured (stored) while serving the model. Thanks to the
-snapshot, a restarted worker trains on the same rows, whatever has been labelled since.
+Thanks to the snapshot, a restarted worker trains on the same rows, whatever has been labelled since.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ Both the sending and the receiving node check. The job says how far rows may go 
 (`RowTerms`): allow lists for sending and receiving, and the right to see other nodes' rows (`sees`). The rules
 themselves are in `fog_common.wire.data.consent`.
 
-A row's *owner* is the slot that it came from. The placement table gives each task's node, slot and site, and each
-node's terms.
+A row's *owner* is the slot that it came from.
 """
 
 from __future__ import annotations

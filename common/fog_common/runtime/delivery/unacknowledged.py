@@ -1,11 +1,9 @@
 """Tracks the messages that a host, the runtime of one job on one node, has sent until they are acknowledged.
 
-The host's tasks send by returning a `Send` command, or a `Broadcast` to all tasks of a role. The *endpoint*, the
-reliable transport, moves the bytes. This module remembers which command each message came from, so that the message can
-be superseded, cancelled, retried or timed. With the flag `latest`, a message supersedes the earlier ones of its type to
-the same receiver. With `newest=n`, only the n newest are kept.
-
-"The table" is the placement table.
+The host's tasks send by returning a `Send` command, or a `Broadcast` to all tasks of a role. This module remembers
+which command each message came from, so that the message can be superseded, cancelled, retried or timed. With the flag
+`latest`, a message supersedes the earlier ones of its type to the same receiver. With `newest=n`, only the n newest are
+kept.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Performs a task's commands in order, and holds back its messages until the checkpoint before them is durable.
 
-The host leaves all I/O to its *shell*, the worker process or the simulator. A *transient* handle is never stored or
-sent.
+A *transient* handle is never stored or sent.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 A task is a state machine, and `fog_common.runtime.machine` describes what the host promises to it.
 
 A checkpoint is *safe* once it has been replicated to another node. Until the root has a safe checkpoint that covers an
-update, its sender keeps it in a spool. The *endpoint* is the reliable transport, which sends messages as frames (MQTT
-payloads).
+update, its sender keeps it in a spool.
 
 The host does no I/O. A *shell*, which is the live worker or the simulator, calls its `on_…` handlers with `now`, the
 shell's monotonic time in seconds. The shell then performs the effects from `take_effects()` in order, and reports their
@@ -139,11 +138,7 @@ class Host:
         """Create a host without tasks. They start when `on_placement` brings the first table.
 
         Args:
-            me: The address of this worker.
             incarnation: The number of this worker process among the job's workers on this node, from 1.
-            program: The method's machines, messages and options.
-            build: Builds the initial machine of a task.
-            endpoint: Transfers messages to and from other nodes.
             shelf: The index of the checkpoints on this node's disk.
             gate: Decides whether messages may carry raw data rows. The default allows none.
         """

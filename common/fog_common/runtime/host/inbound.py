@@ -1,7 +1,5 @@
 """Decides whether each message that reaches a host is delivered, parked for later or refused.
 
-Messages arrive through the *endpoint*, the reliable transport, and carry their tensors as blobs.
-
 The sender of a message is the node that the broker authenticated. Nothing in a message but its view is trusted until
 the table confirms that this node may send it.
 

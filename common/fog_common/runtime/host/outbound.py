@@ -1,6 +1,6 @@
 """Routes what a host's tasks send: messages, broadcasts and the job's result.
 
-A `Peer` is a task's entry in "the table", the placement table. Every handle in a message is encoded as a blob here.
+Every handle in a message is encoded as a blob here.
 
 A message with `keep`, a label, also goes into the sender's spool. From there it can be sent again until the root has a
 safe (replicated) checkpoint with that label. A message with `latest` is made obsolete by a newer one of its type to the

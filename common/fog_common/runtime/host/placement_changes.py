@@ -1,10 +1,7 @@
 """Applies the coordinator's placement tables to a host: starts, stops and restores tasks, and tells them of others.
 
-A table has one `Peer` for each task. An *instance* is a task on one worker process (numbered by `incarnation`) since
-one placement (the view `since`). A task is *silent* if the table lists it as not live but has not moved it.
-
-A checkpoint is *safe* once it has been replicated to another node. A task's spool holds the sent messages that no safe
-checkpoint of the root covers yet.
+An *instance* is a task on one worker process (numbered by `incarnation`) since one placement (the view `since`). A task
+is *silent* if the table lists it as not live but has not moved it.
 
 `PlacementHandler.apply_placement` takes these steps, whose order matters:
 
@@ -42,11 +39,7 @@ from fog_common.wire.control.messages import DesiredJob
 
 
 class PlacementHandler:
-    """Starts and stops the task instances of a host, for a new table, a finished fetch or a rollback.
-
-    `barrier` performs a task's commands, writes and replicates its checkpoints, and holds back its messages until the
-    checkpoint before them is durable. `host_state.endpoint` transfers messages to and from other nodes.
-    """
+    """Starts and stops the task instances of a host, for a new table, a finished fetch or a rollback."""
 
     def __init__(self, host_state: HostState, outbound: OutboundRouter, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state

@@ -1,10 +1,4 @@
-"""The state that the parts of a host share: its tasks, its placement table, queued events and pending effects.
-
-The *endpoint* is the reliable transport between nodes.
-
-A checkpoint is *safe* once it has been replicated to another node. A task's spool holds the sent messages that no safe
-checkpoint of the root covers yet.
-"""
+"""The state that the parts of a host share: its tasks, its placement table, queued events and pending effects."""
 
 from __future__ import annotations
 
@@ -204,7 +198,6 @@ class HostState:
         consent_gate: RowConsentGate,
     ) -> None:
         self.me = me
-        """The address of this host."""
         self.job = job
         self.incarnation = incarnation
         """The number of this worker process among the job's successive workers on this node."""
@@ -215,7 +208,6 @@ class HostState:
         self.program = program
         """The learning method's state machines, message types and options."""
         self.consent_gate = consent_gate
-        """Decides whether messages may carry raw training data."""
         self.codec = MethodCodec(program)
         self.outbox = HostOutbox(endpoint, self.codec)
         self.sessions = IngressSessions(endpoint, self.outbox)
@@ -330,10 +322,7 @@ class HostState:
 
     @property
     def lockstep_safe_label(self) -> int | None:
-        """The value for `CheckpointRecord.root_safe_label`, which only lockstep methods store.
-
-        In such a method, all tasks must resume from checkpoints with the same label.
-        """
+        """The value for `CheckpointRecord.root_safe_label`, which only lockstep methods store."""
         return self.root_safe_label if self.program.lockstep else None
 
     def undo_writes(self, task: RunningTask, above: int) -> None:

@@ -29,10 +29,7 @@ RunAtOnce = Callable[[Compute], OpCompleted | None]
 
 
 class MachineStepper:
-    """Runs one step of a task at a time, and hands its commands to the checkpoint barrier.
-
-    The barrier performs the commands, but holds back messages until the checkpoint before them is on disk.
-    """
+    """Runs one step of a task at a time, and hands its commands to the checkpoint barrier."""
 
     def __init__(self, host_state: HostState, barrier: CheckpointBarrier) -> None:
         self._host_state = host_state

@@ -21,7 +21,6 @@ from fog_common.runtime.machine import Blob
 NO_BASE: Final = "no_base"
 """The refusal of a replica holder that cannot apply a delta. It is then sent the full replica."""
 MAX_DELTA_RECORD_BYTES: Final = 1 << 20
-"""The size of the largest record that is sent as a delta."""
 
 
 def replica_of(record: CheckpointRecord) -> CheckpointRecord:

@@ -25,7 +25,6 @@ PART_BYTES: Final = 100_000
 the path may accept only 128 KB, as AWS IoT does.
 """
 MAX_MESSAGE_BYTES: Final = 16_000_000
-"""The size limit of a message that travels in parts."""
 MAX_PENDING_BYTES: Final = 64_000_000
 """The most that a receiver buffers for all incomplete messages. One sender may use up to `MAX_MESSAGE_BYTES` of it."""
 MAX_SENDERS: Final = 10_000
@@ -88,7 +87,6 @@ class ControlCodec:
         self._max_payload = PART_BYTES
         self._senders: dict[str, _SenderBuffer] = {}
         self.pending_bytes = 0
-        """The bytes that are buffered for incomplete messages."""
 
     # -- sending -----------------------------------------------------------------------------
 

@@ -4,8 +4,7 @@ An agent introduces itself with `Announce` and reports its state in each `Heartb
 `Desired`, the full description of what should run on the node. fogctl sends a `Request` and gets a `Reply`. Messages
 between tasks are not defined here, because they travel in frames (see `fog_common.transfer.frames`).
 
-A job consists of tasks, each with a role such as `server` or `trainer`. On each node, one worker process runs the job's
-tasks and their ops, which are tensor computations such as training. These terms recur:
+These terms recur:
 
 - A *table* is a job's `Placement`, which says on which node each task runs.
 - A *view* is the version number of a table. It rises whenever the placement changes.
@@ -85,7 +84,6 @@ MAX_CONTROL_BYTES: Final = 1_000_000
 """The size limit of one payload. A longer message travels in parts (see `fog_common.wire.control.fragments`)."""
 MAX_WARNINGS: Final = 16
 MAX_WARNING_LENGTH: Final = 500
-"""The most characters in one of a node's warnings."""
 
 _TABLE_NAMES_PATTERN: Final = re.compile(r"([a-z0-9][a-z0-9_-]{0,95}\n|\n)*([a-z0-9][a-z0-9_-]{0,95})?")
 """Matches all names of a table at once, one per line. Matching each string separately would take ten times as long as
@@ -233,7 +231,6 @@ class WorkerState(Struct, frozen=True):
     incarnation: NonNegativeInt
     phase: ShortStr
     view: NonNegativeInt = 0
-    """The view of the placement that the worker has applied."""
     problems: Texts = ()
     tasks: FleetItems[TaskState] = ()
     replicas: FleetItems[ReplicaState] = ()
@@ -375,9 +372,7 @@ class Placement(Struct, frozen=True):
     fetch: FleetItemsBy[ShortStr, ShortStr] = {}
     """Maps a task that has moved to the node from which it fetches its newest checkpoint."""
     places: FleetItemsBy[ShortStr, tuple[ShortStr, ShortStr]] = {}
-    """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table. The
-    tier is the kind of node, such as `edge` or `cloud`.
-    """
+    """The (site, tier) of each node that `buddies`, `fetch` or `ingress` names, but that has no task in the table."""
     stop: Text = ""
     """If not empty, the reason for which the root must finish now with the current model."""
     ingress: ItemsBy[ShortStr, ShortStrs] = {}

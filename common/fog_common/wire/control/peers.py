@@ -22,7 +22,6 @@ class Peer(Struct, frozen=True, gc=False):
     """The number of the task's part of the training data, or -1 for a task without data."""
     node: ShortStr
     site: ShortStr
-    """The node's local network."""
     tier: ShortStr
     """The kind of node: `thing` (a small IoT device), `edge`, `fog` or `cloud`."""
     incarnation: NonNegativeInt = 0

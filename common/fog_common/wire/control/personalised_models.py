@@ -1,6 +1,6 @@
 """Names and assembles the personalised models, one per node, that a job's result can contain (ADR 44).
 
-`own_models` is the section of the job file that asks for them. Each model belongs to a slot.
+`own_models` is the section of the job file that asks for them.
 """
 
 from __future__ import annotations

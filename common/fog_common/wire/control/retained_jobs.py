@@ -1,8 +1,7 @@
 """What a node keeps about jobs that have no worker on it, such as paused or ended ones.
 
-A coordinator that has lost its database recovers these jobs from the nodes. Each node stores a job's placement table,
-which says where the job's tasks run, either in full or only the part that it needs. `submitted_at` distinguishes
-successive jobs with the same name. Design record 55 in docs/design/adr gives the reasons.
+A coordinator that has lost its database recovers these jobs from the nodes. `submitted_at` distinguishes successive
+jobs with the same name. Design record 55 in docs/design/adr gives the reasons.
 """
 
 from __future__ import annotations
@@ -50,7 +49,6 @@ class RetainedJob(Struct, frozen=True):
     job: Id
     submitted_at: NonNegativeFloat = 0.0
     view: NonNegativeInt = 0
-    """The version number of the table."""
     partial_table: bool = field(default=False, name="partial")
     mac: HashOrNone = field(default="", name="seal")
     """The coordinator's message authentication code for the table."""

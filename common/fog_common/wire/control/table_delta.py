@@ -1,8 +1,7 @@
 """Encodes a long placement table as its difference from a table that the receiver already has (ADR 23).
 
-The coordinator sends this table to a job's nodes. It has one row, a `Peer`, for each of the job's tasks, and says where
-that task runs. New and changed rows are stored by column, and the result is compressed. A table is identified by the
-message authentication code (`mac`) of the job that contains it.
+New and changed rows are stored by column, and the result is compressed. A table is identified by the message
+authentication code (`mac`) of the job that contains it.
 """
 
 from __future__ import annotations

@@ -39,7 +39,6 @@ HISTOGRAM_BINS: Final = 32
 MAX_CATEGORIES: Final = 50
 """The most categories that are reported for a column other than the label."""
 MAX_STATS_BYTES: Final = 2_000_000
-"""The size limit of one node's statistics."""
 _MAX_ENCRYPTED_STATS_BYTES: Final = MAX_STATS_BYTES + 100  # with room for what encryption adds
 
 ReportedCount = Annotated[int, Meta(ge=MIN_REPORTED_COUNT, le=1 << 53)]  # up to 2^53, a float holds it exactly

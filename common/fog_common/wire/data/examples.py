@@ -18,9 +18,7 @@ from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import CertificateBytes, Finite, Names, NonNegativeInt, Ratio, ShortBytes, ShortStr, Text
 
 MAX_EXAMPLES: Final = 24
-"""The most examples in one answer."""
 MAX_LABELS: Final = 100
-"""The most labels in one order."""
 MAX_SKIPPED: Final = 1000
 MAX_EVENTS: Final = 10
 MAX_EVENT_VALUES: Final = 24

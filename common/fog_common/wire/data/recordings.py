@@ -26,7 +26,6 @@ from fog_common.wire.types import (
 )
 
 MAX_RECORDINGS: Final = 200
-"""The most recordings that one node keeps."""
 MAX_DURATION_S: Final = 90 * 86_400
 MAX_REASON_CHARS: Final = 500
 UNUSABLE_CLASS_NAMES: Final = frozenset({"na", "nan", "nat", "null", "unavailable", "recycler", "trashbox"})

@@ -1,7 +1,7 @@
 """What nodes and jobs report about differential privacy, and how that is worded for the user.
 
-ε and δ are the usual parameters of the guarantee. Each node keeps a ledger of the ε that its data sets have spent. A
-model's *lineage* is the model together with all models from which it was trained further.
+Each node keeps a ledger of the ε that its data sets have spent. A model's *lineage* is the model together with all
+models from which it was trained further.
 """
 
 from __future__ import annotations

@@ -31,7 +31,6 @@ MIN_JOIN_S: Final = 300.0
 MAX_SPAN_S: Final = 7 * 86_400.0
 MAX_CAUSES: Final = 6
 MAX_EPISODES: Final = 100
-"""The most episodes in one report."""
 MAX_SCORE: Final = 1e9
 REPORT_EVERY_S: Final = 15.0
 METERED_REPORT_EVERY_S: Final = 900.0

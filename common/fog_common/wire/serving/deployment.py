@@ -1,12 +1,10 @@
 """Describes served models: their files, what the coordinator tells a node to load, and what it reports back (ADR 29).
 
 A `Release` is an export as one node runs it, and a `Deployment` names all the releases that a node must load. The node
-reports a `ServingState`. A *rollout* switches the nodes to another version, which is first tried on copies of requests
-(shadowing).
+reports a `ServingState`.
 
-A model may consist of *blocks*, between which it can be split across nodes. One node then takes the requests, and a
-*helper* computes later blocks for it. An *exit head* is a small classifier after a block, which lets a row finish
-early.
+A model may consist of *blocks*, between which it can be split across nodes. An *exit head* is a small classifier after
+a block, which lets a row finish early.
 """
 
 from __future__ import annotations

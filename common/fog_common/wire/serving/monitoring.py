@@ -1,8 +1,7 @@
 """What a serving node reports to the coordinator about drift, captured requests and labels (ADR 70).
 
 A node may capture (store) the rows of requests, so that the model can be retrained once their true labels arrive. A
-rollout, which replaces the served version, can use these labels to compare the old version with the new one. A report
-holds only summary statistics, never a row or a histogram of the inputs.
+report holds only summary statistics, never a row or a histogram of the inputs.
 """
 
 from __future__ import annotations

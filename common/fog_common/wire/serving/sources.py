@@ -19,9 +19,7 @@ from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 
 MAX_SOURCES: Final = 256
-"""The most sources of one node."""
 MAX_MACHINES: Final = 256
-"""The most machines of one source."""
 MAX_MACHINE_CHARS: Final = 100
 MAX_PROBLEM_CHARS: Final = 500
 MAX_REPORTED_CLASSES: Final = 8

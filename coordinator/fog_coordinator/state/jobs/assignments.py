@@ -96,7 +96,6 @@ class Assignment(Struct):
     slot: OptionalSlot
     node: IdOrNone
     site: IdOrNone
-    """The node's local network."""
     tier: ShortStr
     """The kind of the node: `thing`, `edge`, `fog` or `cloud`."""
     stateful: bool = False

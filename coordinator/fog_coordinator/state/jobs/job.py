@@ -1,7 +1,6 @@
 """A job as the coordinator knows it, which is also its row in the journal.
 
-A job trains or serves a model. Its *table* says which task runs on which node. A task is *live* while a worker runs it,
-and its *successor* is the node to which it is about to move.
+A task is *live* while a worker runs it, and its *successor* is the node to which it is about to move.
 
 Where a field has `name=`, that is its name in the journal.
 """
@@ -142,7 +141,6 @@ class Job(Struct, dict=True):
     spec: Builtins
     """The user's job file as plain values."""
     method: ShortStr
-    """The name of the algorithm, such as `fedavg`."""
     root_role: ShortStr
     lockstep: bool
     """Whether all tasks must advance together. See `Method.lockstep`."""
@@ -224,7 +222,6 @@ class Job(Struct, dict=True):
     energy_breakdown: FleetCounters = field(default={}, name="energy_by")
     """Joules by `role/source/use`, where the use is what they were spent on, such as `compute` or `idle`."""
     node_joules: FleetCounters = {}
-    """Joules by node."""
     energy_readings: FleetItemsBy[Id, EnergyReading] = field(default={}, name="readings")
     """For each node, the last reading whose joules are included in these totals."""
     warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
@@ -241,9 +238,7 @@ class Job(Struct, dict=True):
     checkpoints: FleetItemsBy[Task, FleetItemsBy[Id, CheckpointLabels]] = field(default={}, name="saves")
     """The labels (numbers) of each task's checkpoints on each node, as last reported."""
     metrics: ItemsBy[ShortStr, AnyFloat] = field(default={}, name="numbers")
-    """The metrics of the result."""
     digest: HashOrNone = ""
-    """The digest of the result's weights."""
     registered_as: NonNegativeInt = 0
     """The version that those weights became in the registry, under the job's name, or 0 if none."""
     kept_digests: FleetItemsBy[NonNegativeInt, Hash] = field(default={}, name="kept")

@@ -122,7 +122,6 @@ class JobEntry:
         self.log = JobLog(job.id)
         self.node_messages = NodeMessageLog(self.log)
         self.worker_counters = WorkerCounters(counters_row)
-        """The totals of the counters of the job's workers."""
         self.recent_loads = RecentLoads()
         self.activity = ServingActivity()
         """A serving job's requests, latency and classes over time."""

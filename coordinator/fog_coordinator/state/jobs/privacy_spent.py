@@ -2,8 +2,7 @@
 
 The nodes keep the ledgers and enforce the limits. A model's *lineage* is its job together with the jobs of the models
 from which it started, and an *account* is their combined privacy cost, mostly as a Rényi DP (RDP) curve. The *unit* of
-a guarantee is what it protects, and is None without differential privacy. Sigma is the noise multiplier. A `JobEntry`
-is a job together with its history of rounds.
+a guarantee is what it protects, and is None without differential privacy. Sigma is the noise multiplier.
 """
 
 from __future__ import annotations

@@ -77,7 +77,6 @@ class TrafficMeters:
 
 
 SPANS_PER_PAGE: Final = 64
-"""The number of spans in one row of the journal."""
 MAX_EXTRA_SPANS: Final = 10_000
 """The spans allowed beyond two per completed round, so that invented rounds cannot fill the memory."""
 

@@ -5,7 +5,7 @@ restart of the coordinator it is *unknown* until its first message or a long sil
 meanwhile. Otherwise it is *offline*.
 
 A node's agent announces a *profile* of its hardware and software, which includes its tier and its site. An operator's
-*record* of the node overrides those two. `Desired` is the message that tells a node what to run.
+*record* of the node overrides those two.
 """
 
 from __future__ import annotations
@@ -106,7 +106,6 @@ class Node(Struct):
     """When an earlier connection last replaced a newer one, which happens only if two machines have this id."""
     state: str = UNKNOWN
     since: float = 0.0
-    """The time at which the node entered its state."""
     reason: str = ""
     """Why the node is offline."""
     gone_at: float = 0.0
@@ -120,7 +119,6 @@ class Node(Struct):
     persisted_totals: dict[str, float] = {}
     """The sums of `totals` as the journal has them."""
     last_heartbeat_at: float = 0.0
-    """The time of the last heartbeat."""
     uptime_s: float = 0.0
     clock_offset_s: float | None = None
     """The node's wall clock minus the coordinator's time at the last heartbeat, or None if it was not reported."""
@@ -146,7 +144,6 @@ class Node(Struct):
     namesakes: frozenset[str] = frozenset()
     """The ids of known jobs under which the node has a different job, one that was lost with the journal."""
     desired_sent_at: float = 0.0
-    """The time at which the last Desired was sent."""
     unsent_reason: str | None = None
     """Why the last Desired could not be sent, or None if it was sent."""
     gauges: dict[str, float] = {}

@@ -120,7 +120,6 @@ class NodeReport(NamedTuple):
     lost_at: float | None = None
     """The time of its last message, if it vanished without a goodbye while the coordinator was connected."""
     site: str = ""
-    """The name of its local network."""
     reports_alarms: bool = False
     swaps_in_place: bool = False
 
@@ -154,7 +153,6 @@ class NodeTransition(Struct, omit_defaults=True):
     crashes: NonNegativeInt = 0
     last_crash_reason: Text = field(default="", name="last_end")
     reason: Text = field(default="", name="why")
-    """Why the node has failed, or '' if it has not."""
 
 
 NodeTransitions = FleetItemsBy[Id, NodeTransition]
@@ -179,7 +177,6 @@ class Rollout(Struct):
     quiet_s: NonNegativeFloat = 0.0
     """For how long the phase has made no progress, for lack of requests or of any available node."""
     reason: Text = field(default="", name="why")
-    """Why the rollout is rolled back."""
     lost_canaries: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="lost")
     """Lost canaries that have no replacement yet."""
     previous_version: NonNegativeInt = field(default=0, name="previous")
