@@ -69,7 +69,6 @@ class SilenceDetector(Struct):
 
     started_at: float
     echoed_at: float | None = None
-    """Time at which the last echo was sent."""
 
     def is_echo_due(self, now: float) -> bool:
         waiting_since = self.started_at if self.echoed_at is None else self.echoed_at
@@ -155,7 +154,6 @@ class Client:
     while it waits. After a lost connection, an unanswered request is resent once the bus has reconnected.
 
     Args:
-        settings: The broker, the fleet and the user's credentials.
         timeout_s: How long to wait for the connection, and for each answer.
         connect: Makes the bus. The default uses MQTT, and tests pass their own.
         watchdog: Called at least every WATCHDOG_INTERVAL_S during a wait, with the seconds since the connection's last
@@ -187,7 +185,6 @@ class Client:
         self.max_payload = 0
         """The largest payload that the broker accepts, in bytes, or 0 if that is unknown."""
         self.denied_subscriptions: tuple[str, ...] = ()
-        """The subscriptions that the broker has refused."""
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
         """Receives the messages that nodes send directly to this session, such as answers to inference requests.
 

@@ -1,8 +1,7 @@
 """The Python interface to a live fleet. Start with `connect`.
 
 It offers what the CLI fogctl does: submitting jobs, serving models from the coordinator's model registry, and sending
-them samples. A job may bring its own training code, a Learner, whose folder (the project) is then shipped to the nodes.
-Each node belongs to a site and has a tier, which is thing, edge, fog or cloud.
+them samples.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Submits export jobs, in which a node converts a version of a model in the registry to ONNX, so that it can be served.
 
 The coordinator makes float32 exports itself. A node has to do it when the export needs training data, the user's own
-code, or packages or memory that the coordinator lacks. A version's `ref` is its name NAME:N, and its `card` describes
-the model. In a job's status, `line` is a one-line summary and `why` is the reason why the job ended.
+code, or packages or memory that the coordinator lacks.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Turns a job's rounds into flat records, and reports progress as they arrive, for users of the Python API.
-
-A round's metrics are in its field `numbers`, and a job's primary metrics are listed in `headline`. A round's `counted`
-says how complete its bytes and joules are, and is "pending" until all nodes have reported them. A status's `line` is a
-one-line summary.
-"""
+"""Turns a job's rounds into flat records, and reports progress as they arrive, for users of the Python API."""
 
 from __future__ import annotations
 

@@ -90,7 +90,6 @@ class InferenceClient:
         """Fetch the route, and wait up to the client's timeout for a node to be ready.
 
         Args:
-            client: The connection to the fleet.
             model: NAME, NAME:NUMBER or NAME:TAG. A bare name means whichever version is being served.
             node: The only node to ask. If it is empty, any node may answer.
 

@@ -47,7 +47,6 @@ class JobCompleter:
     """Completes jobs for one fleet. It asks the nodes each question once, so the jobs of a sweep can share it.
 
     Args:
-        client: The connection to the fleet.
         log: Receives a line on what was filled in, and one on nodes that are left out or have not answered.
         asks_nodes: Whether the nodes may be made to read their data. If not, only their announcements are used.
     """

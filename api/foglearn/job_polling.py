@@ -1,8 +1,4 @@
-"""Follows a training or serving job by polling the coordinator for its status, for the CLI and the Python API.
-
-In a status, `line` is a one-line summary and `why` is the reason why the job ended. A round in its `history` is
-complete once `counted` is no longer "pending", that is, once all nodes have reported its bytes and energy.
-"""
+"""Follows a training or serving job by polling the coordinator for its status, for the CLI and the Python API."""
 
 from __future__ import annotations
 

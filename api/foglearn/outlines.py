@@ -113,7 +113,6 @@ def _most_different(names: Sequence[str], contents: Mapping[str, DatasetContents
 
 
 def _ask(client: Client, job: JobFile, names: Sequence[str], wait_s: float, outlines: Outlines) -> None:
-    """Ask these nodes, and add their answers to `outlines`."""
     if not names:
         return
     request = StatsRequest(ticket="", data=job.data.name, outline=outline_request(job))

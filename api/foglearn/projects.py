@@ -106,7 +106,6 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
     """Read the files of a project that are shipped to the nodes.
 
     Args:
-        folder: The project.
         log: Receives a message for each symbolic link and key file that is left out.
         section: The job's section that names the folder, for errors.
 

@@ -1,8 +1,7 @@
 """The client side of the coordinator's model registry, which pushes (uploads), pulls (downloads) and tags versions.
 
 A version has a `ref` of the form NAME:N. It is a job's result, an ONNX file, pretrained weights, or a module (a Python
-file that builds a model). Its exports are its conversions to ONNX, one for each precision. A model card is the
-description of a model that is stored in the metadata of its weights file.
+file that builds a model). Its exports are its conversions to ONNX, one for each precision.
 """
 
 from __future__ import annotations

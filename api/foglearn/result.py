@@ -1,9 +1,7 @@
 """Downloads the result of a training job from the coordinator, and writes it to disk.
 
 The coordinator's reply has the metrics (`numbers`), the model card (`model`), which describes the model, and the
-digests (hashes) by which the weights are fetched. Its `round` is 0 unless an earlier round was asked for. In the job's
-status, `own_models` lists the nodes' personalised models, each with its slot and, if the model is missing, the reason
-in `lack`.
+digests (hashes) by which the weights are fetched. Its `round` is 0 unless an earlier round was asked for.
 """
 
 from __future__ import annotations

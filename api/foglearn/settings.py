@@ -2,8 +2,7 @@
 
 Options override the environment, which overrides `fogctl.yaml`, which overrides the defaults.
 
-The docstrings of `Settings` become the user's reference. There, a sealed fleet is one whose traffic is encrypted end to
-end, and projects and modules are the folders and single files of code that a user sends to the nodes.
+The docstrings of `Settings` become the user's reference.
 """
 
 from __future__ import annotations

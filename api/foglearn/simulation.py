@@ -1,8 +1,6 @@
 """Runs a job on a simulated fleet in virtual time, for `foglearn.simulate` and `fogctl sim`.
 
 The protocols, the transfers, the coordinator and the training are real. Only machines and network links are modelled.
-As on a live fleet, a job starts with a preflight, in which each node checks its data, code and resources. A job may
-bring its own training code, a Learner, in a folder called its project.
 """
 
 from __future__ import annotations
@@ -199,7 +197,6 @@ def run_simulation(
     """Run a job in the simulator. Raises the errors of `simulate`.
 
     Args:
-        setting: The job and the simulated fleet.
         on_progress: Called with the simulation, the number of closed rounds and the total number of rounds.
         trace: Receives the event log as JSON lines.
         on_start: Called once the setting has been validated.

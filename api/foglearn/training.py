@@ -65,7 +65,6 @@ def choose_job(
     """Ask the nodes what they hold under a name, and choose the job that trains on it.
 
     Args:
-        client: The connection to the fleet.
         dataset: The name of the data set on the nodes.
         label: The column of a table that the model is to predict.
         task: One of `TASKS`; by default the data decides.

@@ -1,7 +1,6 @@
 """Reads a job file, applies the command line's overrides, and validates it as far as possible without the nodes.
 
-A job file is the YAML file that describes a job's method, model, data and nodes. All fogctl commands that take one
-share these functions and options.
+All fogctl commands that take one share these functions and options.
 """
 
 from __future__ import annotations

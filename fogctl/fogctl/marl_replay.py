@@ -1,8 +1,8 @@
 """Plays episodes with the policies that a multi-agent reinforcement learning (MARL) job has trained.
 
-It implements `fogctl replay`, which reads the job's downloaded result: JOB.json and the weights next to it. An "agent"
-is here a learner that acts in the environment. The job's `TeamPlan` holds its MARL settings, such as the algorithm
-(`mix`). Only `uav`, the environment with drones, can be animated. This module imports torch.
+It implements `fogctl replay`, which reads the job's downloaded result: JOB.json and the weights next to it. The job's
+`TeamPlan` holds its MARL settings, such as the algorithm (`mix`). Only `uav`, the environment with drones, can be
+animated. This module imports torch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""What all commands of fogctl share: common options, output, error handling and the connection to the coordinator.
-
-fogctl reaches the coordinator through an MQTT broker, on which a fleet has a name. Options override the environment
-(FOGLEARN_BROKER and so on), which overrides `~/.config/foglearn/fogctl.yaml`, which overrides the defaults.
-"""
+"""What all commands of fogctl share: common options, output, error handling and the connection to the coordinator."""
 
 from __future__ import annotations
 

@@ -46,11 +46,7 @@ With "open", the address in the argument `listen` is that listener's, and new me
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A user of the broker: the coordinator, an operator, a node or a device.
-
-    A node runs the agent, the daemon that takes part in jobs. A device does not, and only sends requests to served
-    models.
-    """
+    """A user of the broker: the coordinator, an operator, a node or a device."""
 
     name: str
     kind: HolderKind
@@ -131,7 +127,6 @@ def write_fleet_folder(
     Args:
         folder: The folder, which is created if it is missing.
         listen: The broker's address, as HOST[:PORT].
-        fleet: The fleet's name.
         members: The members to add, if they have no credentials yet.
         plaintext: Whether to keep, open or close the listener without TLS.
         password_port: The port of the TLS listener for passwords. With 0, it is kept or follows the main port.

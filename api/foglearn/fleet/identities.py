@@ -1,7 +1,7 @@
 """Keeps a fleet's certificate authority (CA) in a folder, and issues keys and certificates into that folder.
 
-This is used to set up a fleet. An identity is the key and certificate of one party, such as the MQTT broker, the
-coordinator, a node or a user, together with the CA's certificate.
+An identity is the key and certificate of one party, such as the MQTT broker, the coordinator, a node or a user,
+together with the CA's certificate.
 """
 
 from __future__ import annotations

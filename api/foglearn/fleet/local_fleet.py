@@ -93,7 +93,6 @@ class LocalFleet:
             agents: The number of edge nodes, named agent-1 and so on. There is also one cloud node.
             broker: "mosquitto", "embedded" (a pure Python broker) or "auto".
             backend: What the workers compute with. Tests use "standin", which needs no torch.
-            fleet: The fleet's name.
             metrics: Whether the coordinator serves metrics on a free local port, at `metrics_url`.
             sites: The number of sites, named site-1 and so on. Each has a mosquitto that is bridged to
                 the cloud's broker, and the agents are assigned to them round-robin. With 0, there is a single broker.

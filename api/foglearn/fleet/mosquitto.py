@@ -1,8 +1,5 @@
 """Generates and parses the configuration, password file and access list of the MQTT broker mosquitto.
 
-The setup command `fogctl broker init` uses it for a fleet. Besides those, the broker's users are operators and devices.
-A site can have a broker of its own that is bridged to the central one in the cloud.
-
 Topics start with `fog/v1/{fleet}/{level}`. The level is `d2d` (device to device) within a site, `to` across sites,
 `cast` for broadcasts, `node` for presence (whether a node is online) and `ctl` for operators' requests.
 """

@@ -1,8 +1,7 @@
 """`fogctl broker` sets up an MQTT broker for a fleet on a local network.
 
 `init` writes the files for the broker and its users, and prints the commands to run on each machine. A "member" is any
-user of the broker: the coordinator, an operator, a node or a device. A node has a tier and a site. Jobs are "sealed" if
-their messages are encrypted end to end, which needs certificates.
+user of the broker: the coordinator, an operator, a node or a device.
 """
 
 from __future__ import annotations

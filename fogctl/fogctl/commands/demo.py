@@ -1,7 +1,6 @@
 """`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and can stay for more.
 
-The fleet is a coordinator and several agents, each of which stands for one node. Nodes have a tier and a site, and with
---sites each site gets its own broker. `fogctl sim` reuses the functions that summarise a run.
+`fogctl sim` reuses the functions that summarise a run.
 """
 
 from __future__ import annotations
@@ -473,11 +472,10 @@ def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str
 def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     """Build the output of `fogctl demo --json` and `fogctl sim --json` from a job's status. Its shape is stable.
 
-    `status.headline` lists the job's primary metrics, and a round's `numbers` are its metrics. `counted` says how
-    complete the round's costs are. Bytes go `up` and `down` between tiers, and `ideal` counts the tensors alone.
-    `byte_parts` divides the bytes by purpose, and `step_bytes` are those of one training step. `sources` are the
-    contributions of nodes that hold different features of the same examples. `own_models` are the nodes' personalised
-    models, and `pairs` is a value for each pair of nodes, such as similarity.
+    Bytes go `up` and `down` between tiers, and `ideal` counts the tensors alone. `byte_parts` divides the bytes by
+    purpose, and `step_bytes` are those of one training step. `sources` are the contributions of nodes that hold
+    different features of the same examples. `own_models` are the nodes' personalised models, and `pairs` is a value for
+    each pair of nodes, such as similarity.
     """
     # If the job reports an error bar, that is listed like one more metric.
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)

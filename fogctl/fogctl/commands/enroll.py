@@ -1,8 +1,7 @@
 """`fogctl enroll` prints a command for each new node, with a one-time token that lets it join the fleet.
 
 With its token, a node logs in to the broker as a one-time user and gets a certificate from the coordinator. A "line" is
-the token as text, or the command that contains it. A node's tier is its kind (thing, edge, fog or cloud), and its site
-is its local network.
+the token as text, or the command that contains it.
 """
 
 from __future__ import annotations

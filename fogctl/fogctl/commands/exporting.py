@@ -2,8 +2,7 @@
 
 The coordinator can write the float32 export of most built-in models. An export that needs torch or training data is
 submitted as a job and runs on a node. That includes models with side heads (classifiers for early exits), whose
-accuracy has to be measured, and those trained by a Learner whose folder of code is its "project". A version's `card`
-describes its architecture.
+accuracy has to be measured, and those trained by a Learner whose folder of code is its "project".
 """
 
 from __future__ import annotations

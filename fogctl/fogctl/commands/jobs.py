@@ -1,10 +1,4 @@
-"""`fogctl submit` and `fogctl job` submit jobs to the coordinator, watch them, end them and fetch their results.
-
-A job either trains a model in rounds, or serves one until it is stopped. In a job's status, `serving` is set for the
-second kind, `line` is a summary in one line, `why` is the reason for its state, `digest` is the hash of the trained
-model, and `version` is that model's name in the registry. A Learner's "project" is the folder of code that is signed
-and uploaded with the job.
-"""
+"""`fogctl submit` and `fogctl job` submit jobs to the coordinator, watch them, end them and fetch their results."""
 
 from __future__ import annotations
 

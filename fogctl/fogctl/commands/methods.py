@@ -1,7 +1,6 @@
 """`fogctl methods` describes the learning methods that a job can use. It needs neither torch nor a coordinator.
 
-A method, such as FedAvg, consists of roles, such as server and trainer. The "root" is the role that leads the job, and
-a method's `source` is the paper that it implements.
+The "root" is the role that leads the job, and a method's `source` is the paper that it implements.
 """
 
 from __future__ import annotations

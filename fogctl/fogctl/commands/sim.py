@@ -1,8 +1,7 @@
 """`fogctl sim` runs a job on a simulated fleet, in virtual time.
 
 The protocols, the transfer layer and the coordinator are the production code, and the training is real. Only the
-machines and their links are modelled, and a "local" run leaves those out too. In a job's status, `headline` lists the
-primary metrics.
+machines and their links are modelled, and a "local" run leaves those out too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The command-line options with which `fogctl predict` and `fogctl model push` complete an old result file.
 
-A result is the file with the weights that a training job produced. Format version 1 of that file lacks details that are
-needed to run the model, such as how its inputs were scaled, so the user supplies them through these options.
+Format version 1 of that file lacks details that are needed to run the model, such as how its inputs were scaled, so the
+user supplies them through these options.
 """
 
 from __future__ import annotations

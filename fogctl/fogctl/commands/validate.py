@@ -1,8 +1,7 @@
 """`fogctl validate`: checks a job file on the user's machine, without connecting to the coordinator.
 
-For a valid file it prints one line that sums up the job. A job trains a built-in model or a Learner, or it starts from
-a model in the coordinator's registry, and it may name a strategy (the user's own aggregation code). The command also
-takes a loop file, which describes how a served model is retrained as labels arrive.
+For a valid file it prints one line that sums up the job. The command also takes a loop file, which describes how a
+served model is retrained as labels arrive.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Compares training jobs side by side in the terminal: the quality that they reached, their costs and their settings.
 
-Quality is judged by the primary metrics, such as accuracy, which a job's status lists as `headline`. Each round in its
-history has the measured values in `numbers`. The costs are time, bytes sent and energy.
+The costs are time, bytes sent and energy.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ class ComparedJob(Struct, frozen=True, kw_only=True):
     state: str
     nodes: int
     rounds: int
-    """The number of completed rounds."""
     last: dict[str, float]
     """The latest value of each metric."""
     best: float | None

@@ -1,10 +1,4 @@
-"""Formats a training job's completed rounds as a table, as CSV, or as named values for MLflow and TensorBoard.
-
-A job's status lists its primary metrics in `headline`, and sums up its state in the sentence `line`. Each round has its
-metrics in `numbers`. A round's `bytes` and `joules` are totals since the job began, and its field `counted` says how
-complete they are: "exact", "pending" while a node has yet to report them, or "spread" if reports were lost and their
-totals were divided evenly over several rounds.
-"""
+"""Formats a training job's completed rounds as a table, as CSV, or as named values for MLflow and TensorBoard."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
 """Draws the chart of `fogctl job plot`, with the primary metrics, bytes and energy of each round of a training job.
 
 In the job's status, `headline` lists the primary metrics, and `pairs` is an optional matrix with a value for each pair
-of nodes, which is drawn as a heat map. Each round has its metrics in `numbers`. Its `counted` is "pending" until all
-nodes have reported their bytes and energy, and "spread" if reports were lost and their totals were divided evenly over
-several rounds. This needs matplotlib, which comes with the pip extra foglearn[plot].
+of nodes, which is drawn as a heat map. This needs matplotlib, which comes with the pip extra foglearn[plot].
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Formats a federated job's per-node results for the terminal: participation, evaluation on local data, and classes.
 
-A slot's `rating` is the first primary metric as evaluated on that data, with the model of round `rated_round`. In a
-job's status, `headline` lists the primary metrics and `own_models` the nodes' personalised models.
+A slot's `rating` is the first primary metric as evaluated on that data, with the model of round `rated_round`.
 """
 
 from __future__ import annotations

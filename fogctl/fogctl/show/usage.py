@@ -1,6 +1,6 @@
 """Formats the network traffic and the energy that a round or a job has used, for fogctl's tables.
 
-The nodes report both to the coordinator. A summary row is a pair of a name and a text.
+A summary row is a pair of a name and a text.
 """
 
 from __future__ import annotations

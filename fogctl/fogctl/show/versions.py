@@ -166,10 +166,7 @@ def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
 
 
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
-    """Yield the facts from the model card, the description that a job stores with its weights.
-
-    A job trains either a built-in model or a Learner, which may be a client written for the Flower framework.
-    """
+    """Yield the facts from the model card, the description that a job stores with its weights."""
     from fog_learning.job.model_traits import traits_of
     from fog_learning.job.sums import is_from_sums
     from fog_learning.models import model_name

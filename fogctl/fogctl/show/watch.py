@@ -1,10 +1,7 @@
 """Formats a job's progress and its summary, for `fogctl submit --wait`, `job watch`, `job status` and `demo`.
 
-A terminal gets a view that is redrawn in place. Other outputs get plain lines, one per round. Everything comes from
-the job's status, as the coordinator reports it. There, `headline` lists the primary metrics, `line` sums up the job's
-state in a sentence, `why` is the reason for that state, and `waits` says what the job is waiting for. `serving` is set
-for a job that serves a model instead of training one. A round's `numbers` are its metrics, and its `counted` is
-"pending" until all nodes have reported the bytes that they sent in it.
+A terminal gets a view that is redrawn in place. Other outputs get plain lines, one per round. Everything comes from the
+job's status, as the coordinator reports it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Gives the threads of the `fogctl ui` web server access to a coordinator, which is either live or simulated.
-
-A job's result consists of the files with its trained weights and its metrics.
-"""
+"""Gives the threads of the `fogctl ui` web server access to a coordinator, which is either live or simulated."""
 
 from __future__ import annotations
 

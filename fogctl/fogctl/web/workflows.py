@@ -1,7 +1,6 @@
 """The operations of the `fogctl ui` HTTP API that take several steps, and the structs for their arguments.
 
-They submit jobs, serve models, and move files. Before a version of a model can be served it needs an export, its
-conversion to ONNX. A rollout switches a running serving job to another version.
+They submit jobs, serve models, and move files.
 
 The operations never read a file on this machine that a request names. Their docstrings are published in the OpenAPI
 document. Each must have a parameter named `arguments`, whose annotation is the struct into which a request is parsed.
@@ -54,7 +53,7 @@ PREPARING_BASE: Final = threading.Lock()
 
 @dataclass(frozen=True, slots=True)
 class OperationContext:
-    """What an operation works with. `gateway` is its connection to the coordinator."""
+    """What an operation works with."""
 
     gateway: Gateway
     folder: Path = Path()
@@ -160,9 +159,9 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
 def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
     """Refuse a job that names a local folder, or a model of the hub that is not among HUB_MODELS.
 
-    A project holds the user's code for training (`learner`) or aggregation (`strategy`). Without this check, anyone
-    with the API's bearer token could have this machine's folders signed and uploaded. They could also fill its disk
-    with models, or have it fetch private ones with its own HF_TOKEN and then download them from the registry.
+    Without this check, anyone with the API's bearer token could have this machine's folders signed and uploaded. They
+    could also fill its disk with models, or have it fetch private ones with its own HF_TOKEN and then download them
+    from the registry.
     """
 
     def value_of(section: str, key: str) -> Any:

@@ -1,8 +1,8 @@
 """The interface of a backend, which does the tensor work of one job on one node.
 
-A backend runs ops, converts their values to and from bytes, and checks before the start whether the job can run. A job
-consists of tasks, such as a server and trainers. A task's state machine only names an op, references to its inputs, and
-scalar params. The runtime passes the values to the backend and stores the outputs:
+A backend runs ops, converts their values to and from bytes, and checks before the start whether the job can run. A
+task's state machine only names an op, references to its inputs, and scalar params. The runtime passes the values to the
+backend and stores the outputs:
 
     outputs, metrics = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 

@@ -2,8 +2,7 @@
 
 Workers, placement (the coordinator's choice of nodes), the simulator, status and metrics read it. Each method has one
 folder, and nothing outside that folder imports it or compares with its name: any question about a method is answered by
-a field of the descriptor. The fields are public, so some keep older words: "rate" means evaluate, "cast" broadcast,
-"own" personalised, and "headline" primary metric.
+a field of the descriptor.
 
 The plan is the job's parsed `method` section, and a block is a top-level layer of a model.
 """

@@ -6,9 +6,7 @@ version 1 holds bare weights. From version 2 on the card is in the file's metada
 version number there.
 
 A card may come from anybody, so it is not trusted. Throughout this module, `path` only names the result in errors, and
-`weights` maps names to tensors or arrays. A spec describes an architecture, a block is a top-level layer of it, and a
-spec with a `factory` is a custom module, a user's own torch model. A source is one of several nodes that each supply
-different features (a view) of the same examples.
+`weights` maps names to tensors or arrays.
 """
 
 from __future__ import annotations
@@ -91,8 +89,6 @@ def job_card(
     """Build the card of a job's model from the facts that every node of the job knows.
 
     Args:
-        name: The job's name.
-        job: The job.
         outputs: The number of the model's outputs, if it is known.
         inputs: The inputs of the job's data set. The model of a job without a data set takes values unscaled.
         classes: The class names of a job of format version 1, which has no `inputs`.

@@ -1,6 +1,5 @@
 """Reconstructs model cards for results (trained models) of format version 1, without importing torch.
 
-A model card describes a stored model and its inputs: their shape, their classes and their scale (normalisation).
 Version 1 stored only the weights, so the description has to be inferred from the shapes of the tensors and the name of
 the data set.
 """

@@ -1,8 +1,5 @@
 """`Op`, which describes an op, and helpers that estimate its cost.
 
-A job consists of tasks, such as a server and trainers. They request ops by name, and a backend, which holds the model
-and the data, runs them.
-
 An Op names its function as a string, so importing it does not import torch. The simulator and the coordinator's
 placement of tasks read its FLOPs, the process that runs it reads its training steps, and telemetry its family.
 """

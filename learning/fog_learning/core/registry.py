@@ -1,10 +1,9 @@
 """The learning methods that this process may load, and the lookup of the one that a job's section `method` names.
 
-Each method has a descriptor, a `Method` object that declares what it consists of. The methods in `methods/` (one folder
-each) are always allowed. Others come with installed packages, as an entry point of the group `foglearn.methods` whose
-name is the method's and whose object is its descriptor. The configuration of the process must then allow the name
-(`methods: [NAME, ...]` of agent, coordinator and the command-line tool fogctl). A job only names a method; it never
-brings the method's code along.
+The methods in `methods/` (one folder each) are always allowed. Others come with installed packages, as an entry point
+of the group `foglearn.methods` whose name is the method's and whose object is its descriptor. The configuration of the
+process must then allow the name (`methods: [NAME, ...]` of agent, coordinator and the command-line tool fogctl). A job
+only names a method; it never brings the method's code along.
 """
 
 from __future__ import annotations

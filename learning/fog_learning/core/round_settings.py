@@ -1,8 +1,7 @@
 """The keys of a job file's `method` section that all methods with a star topology (a server and trainers) share.
 
 The docstrings of the fields are the user's reference for these keys. The methods that they cite are FedOpt (Reddi et
-al. 2021), server momentum (Hsu et al. 2019) and FedProx (Li et al. 2020). `fedavg` and `network_aware` are names of
-learning methods, and a block is a top-level layer of the model.
+al. 2021), server momentum (Hsu et al. 2019) and FedProx (Li et al. 2020).
 """
 
 from __future__ import annotations

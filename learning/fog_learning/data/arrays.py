@@ -1,7 +1,4 @@
-"""Validates the arrays that are read from a data set's files, and converts them for torch with little extra memory.
-
-A `DataError` takes two messages: a detailed one, and one without file names or values.
-"""
+"""Validates the arrays that are read from a data set's files, and converts them for torch with little extra memory."""
 
 from __future__ import annotations
 
@@ -34,7 +31,6 @@ TORCH_DTYPE_PROMOTIONS: Final = {
 }
 """Maps each dtype that torch cannot compute with to one that can hold its values."""
 FLOAT32_MAX: Final = 3.4028234663852886e38
-"""Largest value of float32."""
 MIN_FLOAT32_STEPS: Final = 1000
 """A column keeps float64 if float32 can represent fewer values than this between its minimum and its maximum."""
 

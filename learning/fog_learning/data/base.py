@@ -1,9 +1,7 @@
 """The `Dataset` that every loader returns, and the `LoadOptions` that tell a loader how to read the files.
 
-A loader reads one file format, such as CSV, npz or folders of images, on the node that holds the data. Names such as
-`data.image` are keys of the job's YAML file. "Format version 1" is the layout of the trained models that foglearn saved
-before release 0.1.0. The second argument of a `DataError` is the message that a node with private data reports instead
-of the first.
+A loader reads one file format, such as CSV, npz or folders of images, on the node that holds the data. "Format version
+1" is the layout of the trained models that foglearn saved before release 0.1.0.
 """
 
 from __future__ import annotations

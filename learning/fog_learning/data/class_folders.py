@@ -1,8 +1,7 @@
 """Find the files of a data set that has one folder per class, such as images or recordings.
 
 A "part" is the training or the test part of the data set, and its root is the folder that holds its class folders.
-Notes are warnings for the user. The second argument of a `DataError` is the message that a node with private data
-reports instead of the first.
+Notes are warnings for the user.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Row ids, by which nodes recognise the same example. An id is an int64 that every node derives in the same way.
 
 Ids matter when several nodes hold different features of the same examples. `location` names the file or array in error
-messages. Each error also has a second message without data values, which a node with private data reports.
+messages.
 """
 
 from __future__ import annotations

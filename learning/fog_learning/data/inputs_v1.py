@@ -28,7 +28,6 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
 
     Args:
         name: The job's `data.name`, which seeds the choice of the held-out rows.
-        path: The file or folder of the data set.
 
     Returns:
         The model's input shape, normalisation ((x - shift) / divide), feature names and class names, and the number of

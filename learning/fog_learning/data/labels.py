@@ -5,8 +5,7 @@ class names, which each node sorts and numbers by itself. Nodes compare their cl
 
 A *label map* holds a class index for each token or pixel of a row. Such a `y` has an integer dtype and several axes.
 
-`location` names the file or array in error messages. Each error also has a second message without data values, which a
-node with private data reports.
+`location` names the file or array in error messages.
 """
 
 from __future__ import annotations

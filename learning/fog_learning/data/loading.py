@@ -6,9 +6,6 @@ WAV files per class. The file names decide which loader is used. A detector's jo
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
-
-An error may quote private data, so it also has a `public` message that a node can always report. That is the second
-argument of `DataError`, or the text itself if it is marked with `disclosure.public`.
 """
 
 from __future__ import annotations
@@ -75,7 +72,6 @@ def load_dataset(
     Args:
         paths: The agent's `datasets:` mapping from names to paths.
         env: The environment, from which FOGLEARN_DATA is read.
-        options: How the files are read.
 
     Raises:
         NoData: The data set was not found. The message lists the paths that were searched.

@@ -44,9 +44,7 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
         labels: The class of each row, or regression targets of shape (rows,) or (rows, outputs). Targets are sorted by
             their first output, and cannot be used with `dirichlet` or `labels`. A photo with boxes counts as its
             rarest class, and the photos without objects as one more class.
-        slots: The number of slots.
         spec: The job's `data.partition`.
-        seed: The seed of the random choices.
 
     Returns:
         The sorted row indices of each slot.

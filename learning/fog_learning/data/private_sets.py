@@ -1,8 +1,7 @@
 """Load a node's own data set under differential privacy, where no row may influence what happens to another.
 
 The `load_` functions wrap `read`, a function with the signature of `load_dataset`. Each error has a message that
-reveals nothing about the rows, and so may leave the node. It is either the second argument of `DataError`, or the only
-one, wrapped in `public()`.
+reveals nothing about the rows, and so may leave the node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Turn texts into rows of token ids, with the package `tokenizers` alone. Training and serving both use this.
 
-An error message must not quote a private text. `public` marks a message as safe to send off the node, and the second
-argument of a `DataError` is such a message too.
+An error message must not quote a private text.
 """
 
 from __future__ import annotations

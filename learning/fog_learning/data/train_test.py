@@ -1,7 +1,6 @@
 """Assemble a data set from its training and test files, holding out test rows if there is no test file.
 
-The loaders of all file formats share this code. A "part" is the training or the test part of a data set. The second
-argument of a `DataError` is the message that a node with private data reports instead of the first.
+The loaders of all file formats share this code.
 """
 
 from __future__ import annotations
@@ -148,7 +147,6 @@ class LabelledRows:
     ids: Array | None = None
     """Unique int64 row ids. If None, see `no_ids_reason`."""
     no_ids_reason: str | None = None
-    """An explanation for the user of why the rows have no ids."""
     columns: tuple[InputColumn, ...] = ()
     """The columns of a table with non-numeric or missing values, as in `Dataset.columns`. Those of a test part also
     list the categorical values of the training part.

@@ -2,8 +2,7 @@
 
 A built-in model is a sequence of *blocks* (named groups of layers), and a node may build only some of them if the model
 is split across nodes. Its initial weights depend only on the seed and the block's name, so the parts of a split model
-start with the same weights as the full model. A spec with a `factory` stands for a pretrained network or for a *custom
-module*, which is a user's `nn.Module`.
+start with the same weights as the full model.
 """
 
 from __future__ import annotations
@@ -46,8 +45,7 @@ from fog_learning.models.user_code import import_factory
 class BranchedNetwork(nn.Module):
     """A model with side heads (extra classifiers) for early exit. `forward` returns the output of the main head.
 
-    `parts` maps names to the blocks of the model and of its side heads. `spec.exits` lists the side heads, and a head's
-    `after` names the block whose output it reads.
+    `parts` maps names to the blocks of the model and of its side heads.
     """
 
     def __init__(self, spec: ModelSpec, parts: Mapping[str, nn.Module]) -> None:
@@ -103,8 +101,6 @@ def build_module(
     Args:
         first: The index of the first block.
         last: The index after the last block, or None to build to the end.
-        seed: The seed of the initial weights.
-        dtype: The dtype of the parameters.
 
     Raises:
         ConfigError: The range is invalid, or a custom module cannot be imported or built.

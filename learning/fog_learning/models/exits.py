@@ -1,7 +1,7 @@
 """Add side heads for early exit to a built-in model (docs/methods/split-inference.md). Does not import torch.
 
-A built-in model is a sequence of *blocks* (named groups of layers), which a `ModelSpec` describes. A *side head* is a
-small classifier on the output of an inner block. At inference, an example on which it is confident skips the rest.
+A *side head* is a small classifier on the output of an inner block. At inference, an example on which it is confident
+skips the rest.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """Build the torch modules of a joint model, for vertical learning over several data sources.
 
-The sources, such as cameras, see the same examples. Each source runs its own first blocks, called its branch. The
-branches' features are then joined, and the shared blocks run on the result. The features of an absent source count as
-zeros.
+The features of an absent source count as zeros.
 
-The model is either built in, or a custom module: a user's `nn.Module`, which the spec's `factory` names. `sources.py`
-works out the shapes without torch.
+`sources.py` works out the shapes without torch.
 """
 
 from __future__ import annotations

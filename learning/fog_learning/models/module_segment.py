@@ -109,8 +109,6 @@ class _SegmentDone(BaseException):
 
 
 class _Pass(CallInterceptor):
-    """One forward pass of a segment."""
-
     def __init__(self, route: _Route) -> None:
         super().__init__()
         self._route = route

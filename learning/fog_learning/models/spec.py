@@ -1,8 +1,7 @@
 """Describe a model as a chain of named blocks (groups of layers), without importing torch.
 
 The shapes, parameters, FLOPs and bytes of each block are known, so that a job can be planned and its model split
-between any two blocks. A model is either built in, or a custom module: a user's `nn.Module`, whose code is installed on
-the nodes or shipped to them from the coordinator's registry.
+between any two blocks.
 """
 
 from __future__ import annotations

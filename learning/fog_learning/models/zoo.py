@@ -1,8 +1,7 @@
 """The built-in models that a job file can name.
 
 Each is a function from its settings in the job file (`parameters`), the input shape and the class count to a
-`ModelSpec`. That describes the model without torch, as a chain of named blocks. A block is a group of layers, and a
-model can be split across nodes between any two blocks.
+`ModelSpec`.
 """
 
 from __future__ import annotations

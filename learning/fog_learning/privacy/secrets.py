@@ -22,7 +22,6 @@ class NodeSecrets(Struct, frozen=True):
     keys: IdentityKeys | None = None
     """The node's identity keys, or None if the job's messages are not sealed (encrypted end to end)."""
     has_aes_instructions: bool = True
-    """Whether the processor has AES instructions."""
     max_row_share: float | None = None
     """The largest share of all training examples in a secure aggregation that may be this node's, or None for no limit.
 

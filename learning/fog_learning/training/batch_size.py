@@ -36,8 +36,8 @@ _largest_activation: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
 def evaluation_batch_size(backend: TensorBackend) -> int:
     """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS that fits the budget.
 
-    `backend` holds the job, and in `models` the builder of its torch modules. If the model is a user's own module
-    (`spec.factory` is set), the first call runs it once, so load its weights afterwards.
+    If the model is a user's own module (`spec.factory` is set), the first call runs it once, so load its weights
+    afterwards.
     """
     job, models = backend.job, backend.models
     if job.evaluation.batch_size is not UNSET:

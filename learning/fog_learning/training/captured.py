@@ -26,7 +26,6 @@ def write_captured(stream: BinaryIO, inputs: Sequence[Array], dtypes: Sequence[s
     """Write captured examples as an .npz file, with the inputs as x0, x1 …. An array of strings is stored as JSON.
 
     Args:
-        stream: The file to write to.
         inputs: One array for each input of the model.
         dtypes: The dtypes that the model takes, which may be wider than those of the arrays.
         y: The class index of each example.

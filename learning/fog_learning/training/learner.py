@@ -1,8 +1,7 @@
 """The interface for a user's own training code.
 
 The user subclasses `Learner`, and each node of a job builds one instance for its slot. This module imports only numpy
-and the standard library, because it also runs in the user's environment. An error text that is wrapped in `public`
-reveals nothing about the data, so it may leave the node.
+and the standard library, because it also runs in the user's environment.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The loop's `backend` holds the job's settings, the model and the rows. A job with `model:` reaches the loop through
 fog_learning.training.ops, and a job with `learner:` through the class. Both call `train_round` and `_predict`, so their
 results are bit-identical.
-
-An error text that is wrapped in `public` reveals nothing about the data, so it may leave the node.
 """
 
 from __future__ import annotations
@@ -351,8 +349,6 @@ def train_round(
     """Train on the slot's batches for these steps with a fresh optimiser.
 
     Args:
-        backend: Provides the job, the model and the rows.
-        slot: The slot whose rows are used.
         weights: The starting weights. Later mappings override earlier ones, as in `Models.load`.
         steps: The step numbers, counted over the whole job.
         lr: Overrides `train.lr`.
@@ -499,7 +495,6 @@ def run_optimizer_steps(
     """Train `module` in place, with one optimiser step for each batch.
 
     Args:
-        backend: Provides the job's training settings.
         batches: Pairs of inputs and targets.
         lr: One learning rate for all steps, or a list with one for each.
         optimizer_state: The state to continue from, which is updated in place. None starts a fresh optimiser.

@@ -3,8 +3,7 @@
 Under differential privacy an evaluation only counts the correct predictions, because that count has sensitivity 1.
 Noise is added to it elsewhere.
 
-The input and output called `own` holds the node's personalised tensors, which are not aggregated. It consists of whole
-blocks, the top-level submodules of the model.
+The input and output called `own` holds the node's personalised tensors, which are not aggregated.
 """
 
 from __future__ import annotations

@@ -51,9 +51,9 @@ def optimizer_step(
     SGD computes v = momentum * v + g and w -= lr * v, like torch.optim.SGD. Adam follows Kingma and Ba (2015) with the
     default betas, like torch.optim.Adam. `step` counts from 1, for Adam's bias correction.
 
-    `train` holds the job's training settings. `train.clip_norm` is applied first, over all gradients, like
-    torch.nn.utils.clip_grad_norm_. `train.weight_decay` is added to the gradient, except that AdamW shrinks the weights
-    instead. A parameter whose gradient is None is left unchanged.
+    `train.clip_norm` is applied first, over all gradients, like torch.nn.utils.clip_grad_norm_. `train.weight_decay` is
+    added to the gradient, except that AdamW shrinks the weights instead. A parameter whose gradient is None is left
+    unchanged.
     """
     with_gradient = [
         (name, parameter, gradient)

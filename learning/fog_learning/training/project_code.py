@@ -1,7 +1,7 @@
 """Imports code that a job's arguments name, in the process that runs a Learner.
 
 The project, the user's folder of code, is signed, but the arguments are not. So they may name only code inside the
-project. `public` marks an error text that reveals nothing about the node's data.
+project.
 """
 
 from __future__ import annotations

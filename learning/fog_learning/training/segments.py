@@ -1,8 +1,7 @@
 """Training one segment of a model in split learning: forward and backward pass, optimiser step, and activations.
 
 Split learning cuts it into segments that run on different nodes, which exchange activations and their gradients at each
-cut. The functions here are shared by the split-learning methods. `backend` gives them the job's settings, model and
-device.
+cut. The functions here are shared by the split-learning methods.
 
 The backward pass first computes the gradient of the input, for which the previous segment waits. The gradient of the
 weights is computed while the first is being sent, without repeating any work. A custom module (a user's own code, which
@@ -95,7 +94,6 @@ def backward(
     """Run the backward pass of a segment.
 
     Args:
-        graph: The forward pass.
         output: The loss, or the graph's output.
         gradient: The gradient of `output`, unless that is the loss.
         defer_weight_gradients: Whether dl/dw is computed only when it is asked for.

@@ -1,8 +1,5 @@
 """Describes the FLOPs, bytes and memory that a learning method requires, so that the coordinator can choose nodes.
 
-That choice is called placement. A `ModelSpec` describes a model as blocks, and has a `factory` if the model is a user's
-own code.
-
 Training repeats a cycle, which is a sequence of phases. In a phase, all tasks of one role compute in parallel and then
 send. The next phase begins when the slowest message has arrived. FLOPs are counted as in `fog_learning.models.layers`,
 and a backward pass costs two forward passes.

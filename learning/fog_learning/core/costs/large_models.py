@@ -1,7 +1,7 @@
 """Estimates the memory and disk space that training needs for a large model, counted in copies of the model.
 
-The coordinator uses this to choose nodes for a job's tasks. A `ModelSpec` has a `factory` if the model is a user's own
-torch module. `python -m bench --only large` compares the estimates with live workers.
+The coordinator uses this to choose nodes for a job's tasks. `python -m bench --only large` compares the estimates with
+live workers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 
 MARGIN_COPIES: Final = 0.2
-"""A safety margin."""
 PENDING_UPDATE_BYTES: Final = 500_000
 """The memory that a server needs for each update that waits in a file."""
 MIXING_COPIES: Final = 12

@@ -1,8 +1,7 @@
 """Collects the anomaly scores of held-out examples in a histogram, and derives the anomaly threshold from it.
 
-An evaluation is a dict of metrics, and a partial result is that of one batch or node. The histograms of several nodes
-can be added. Among the metrics, `scores/K` counts the scores above `upper_edge(K - 1)` and up to `upper_edge(K)`. Empty
-bins are left out.
+The histograms of several nodes can be added. Among the metrics, `scores/K` counts the scores above `upper_edge(K - 1)`
+and up to `upper_edge(K)`. Empty bins are left out.
 """
 
 from __future__ import annotations

@@ -25,7 +25,6 @@ from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
 
 BOXES_PREFIX: Final = "boxes/"
 MAX_BOX_CLASSES: Final = 100
-"""The most classes that a job's detector may have."""
 MAX_BOXES_PER_CLASS: Final = 100
 """As in COCO, only this many boxes of a class count in one photo."""
 OVERLAP_LEVELS: Final = 10

@@ -21,9 +21,7 @@ MAX_CLASSES: Final = 300
 MAX_METRICS_PER_RESULT: Final = 64
 """The most metrics that one training or evaluation may return, besides the class counts."""
 MAX_METRIC_VALUE: Final = 1e30
-"""The largest magnitude that a metric may have."""
 METRIC_NAME_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
-"""The form of a valid metric name."""
 RESERVED: Final = frozenset(
     {
         "round",

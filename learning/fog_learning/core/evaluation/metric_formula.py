@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Final
 
 MAX_FORMULA_LENGTH: Final = 1000
-"""The most characters that a formula may have."""
 MAX_FORMULA_DEPTH: Final = 100
 """The deepest that a formula's operations may be nested."""
 

@@ -1,8 +1,7 @@
 """Read the rows of a large array from its npz file on demand, so that training need not hold it in memory.
 
 Rows are read by offset instead of being memory-mapped, because mapped pages count against the memory limit that the
-node's agent enforces, and rewriting a mapped file kills the process. The second argument of a `DataError` is the
-message that a node with private data reports instead of the first.
+node's agent enforces, and rewriting a mapped file kills the process.
 """
 
 from __future__ import annotations

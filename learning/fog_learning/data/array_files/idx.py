@@ -1,8 +1,4 @@
-"""Load a data set from the idx files of MNIST and its relatives, plain or gzipped.
-
-A "part" is the training or the test part of the data set. Each error has a second message without file names or values,
-which a node with private data reports instead of the first.
-"""
+"""Load a data set from the idx files of MNIST and its relatives, plain or gzipped."""
 
 from __future__ import annotations
 

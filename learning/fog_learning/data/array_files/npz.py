@@ -1,8 +1,4 @@
-"""Load a data set, or the rows to predict, from numpy's npz files.
-
-A "part" is the training or the test part of the data set. The second argument of a `DataError` is the message that a
-node with private data reports instead of the first.
-"""
+"""Load a data set, or the rows to predict, from numpy's npz files."""
 
 from __future__ import annotations
 

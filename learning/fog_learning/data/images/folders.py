@@ -1,8 +1,6 @@
 """Load a data set, or the images to predict, from folders of images with one folder per class.
 
-A "part" is the training or the test part of the data set, and its root is the folder that holds its class folders. Each
-image becomes one row. Notes are warnings for the user. The second argument of a `DataError` is the message that a node
-with private data reports instead of the first.
+Each image becomes one row.
 """
 
 from __future__ import annotations

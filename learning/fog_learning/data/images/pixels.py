@@ -1,9 +1,6 @@
 """Decode one image and fit it to a model's input, using only Pillow.
 
-Training and serving both use this module, so they see the same pixels. An `ImageInput` gives the model's `size` and
-channels, and optionally a larger size `resize` from which the centre is cropped. Its `fit` handles another aspect
-ratio: `crop` keeps the centre, `pad` adds black bars, and `stretch` distorts. A `DeclaredImage` is an `ImageInput` that
-also states the pixel normalisation that a model expects.
+Training and serving both use this module, so they see the same pixels.
 """
 
 from __future__ import annotations

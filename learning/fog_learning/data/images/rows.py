@@ -1,8 +1,7 @@
 """Present image files as rows of one shape, which are decoded on demand and kept in a bounded cache.
 
 A row has the shape (channels, height, width). `options.read_mode` decides how much is decoded in advance: "whole" keeps
-all images in memory, "lazy" keeps as many as the cache holds, and "headers" only finds their shape. The second argument
-of a `DataError` is the message that a node with private data reports instead of the first.
+all images in memory, "lazy" keeps as many as the cache holds, and "headers" only finds their shape.
 """
 
 from __future__ import annotations

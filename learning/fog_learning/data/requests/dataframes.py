@@ -1,8 +1,6 @@
 """Encode the rows that a program passes to a trained model, as a DataFrame or a mapping from names to columns.
 
-Each `InputColumn` describes one column on which the model was trained. Its kind is `number`, `boolean`, `time` or
-`word` (a categorical value), and its `fill`, if any, replaces a missing value. A `Column` holds parsed values, with
-words stored as indices and -1 for a missing word.
+A `Column` holds parsed values, with words stored as indices and -1 for a missing word.
 """
 
 from __future__ import annotations

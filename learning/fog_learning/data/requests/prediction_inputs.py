@@ -139,7 +139,6 @@ def read_prediction_inputs(
     """Yield the rows of a table, a JSON, npy or npz file, an image, or a folder of images.
 
     Args:
-        path: The file or folder.
         options: The model's features and label, and how the files are read.
         shape: The shape of one row, as for `reshape_to_rows`.
         inputs: The model's columns if they need encoding, or () for plain numbers.

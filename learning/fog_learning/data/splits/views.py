@@ -1,7 +1,6 @@
 """Apply a view, which is a selection of channels and an image transform, to unscaled images.
 
-A job's `data.views` gives each data source its own view, to imitate several sensors that see the same examples. The
-transforms use torchvision's parameters where those suit small images. Random numbers depend only on a seed
+The transforms use torchvision's parameters where those suit small images. Random numbers depend only on a seed
 (`stream_key`) and the example's id, so an example looks the same regardless of the other rows and their order. Each
 transform gets `draws`, four uniform random numbers per image, with shape (4, images).
 """

@@ -1,8 +1,6 @@
 """Build the torch modules with which a node fine-tunes a pretrained `transformers` model.
 
-The pretrained network, called the base or backbone, reaches the node as one safetensors file, the base file. Only
-locally installed code is run. A `section` is the job's `model` section, and its `pinned` holds what was recorded about
-the base when the job was submitted, such as its number of features (`width`).
+Only locally installed code is run.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Chooses the early-exit threshold that keeps a served classifier's loss of accuracy within a limit. Does no I/O.
 
-A model is a sequence of blocks of layers, and a side head is a small classifier after an inner block. A row exits there
-if the head's confidence reaches the threshold. The model's export, which describes its ONNX files, has an exit table
-that records what each threshold does to held-out rows.
+The model's export, which describes its ONNX files, has an exit table that records what each threshold does to held-out
+rows.
 
 The thresholds are tried from the highest down, until one fails. Since this order is fixed before any row is seen, the
 whole search has the confidence level of a single test (fixed-sequence testing; Angelopoulos et al. 2021, "Learn then

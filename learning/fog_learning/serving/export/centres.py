@@ -1,7 +1,6 @@
 """Writes what follows the features in the model `kmeans` as ONNX operators: distances, the score and its place.
 
-`fog_learning.models.sums_outputs` and `fog_learning.models.worst_region` compute the same with numpy. A `value` is the
-name of a tensor in the graph.
+`fog_learning.models.sums_outputs` and `fog_learning.models.worst_region` compute the same with numpy.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A declaration says that the model takes an image or a sound and how to preprocess it, or which output has the class
 scores. A serving node can then accept files and answer with class names. The author writes it into the file, or gives
-it as attributes of a Learner, the class with their training code. A free axis has variable length.
+it as attributes of a Learner, the class with their training code.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Evaluates a model that was exported to ONNX on the rows of a node's data set.
 
 An export job uses this to measure how much a lower precision costs, and how well the side heads do. The rows are raw,
-because normalisation is part of the ONNX graph. The model runs in a `ProbeSession`, a thin wrapper of onnxruntime.
+because normalisation is part of the ONNX graph.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Writes a model's side heads as separate ONNX models, when the model is exported for serving.
-
-The `ModelSpec` describes the layers, and lists the side heads as `exits`.
-"""
+"""Writes a model's side heads as separate ONNX models, when the model is exported for serving."""
 
 from __future__ import annotations
 
@@ -19,10 +16,7 @@ from fog_learning.serving.export.zoo import write_blocks
 def build_side_heads(
     spec: ModelSpec, cut_points: Mapping[str, ValueInfoProto], weights: Mapping[str, Array]
 ) -> dict[str, BlockModel]:
-    """Return the side heads in float32, keyed by the block that each follows.
-
-    A BlockModel is an ONNX model (`proto`) together with its cut points and FLOPs.
-    """
+    """Return the side heads in float32, keyed by the block that each follows."""
     models = {}
     for head in spec.exits:
         writer = GraphWriter()

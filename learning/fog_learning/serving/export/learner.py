@@ -1,8 +1,7 @@
 """Exports the model that a Learner has trained as one ONNX file, for serving.
 
 The Learner's process converts its module (a torch module, a scikit-learn estimator or an ONNX model) and records test
-cases. This process, which does not import torch, checks the file against them and adds its metadata. A Learner may wrap
-an app of the Flower framework.
+cases. This process, which does not import torch, checks the file against them and adds its metadata.
 """
 
 from __future__ import annotations
@@ -55,7 +54,6 @@ class ExportReport(Struct, frozen=True):
     library: str
     """The kind of the module: "torch", "sklearn" or "onnx"."""
     test_case_titles: list[str] = field(name="trials")
-    """The titles of the test cases."""
     string_arrays: dict[str, Any] = field(name="texts")
     """The test cases' string arrays, as lists."""
     flops: float

@@ -26,7 +26,6 @@ def assign_classes_to_output(
 
     Args:
         classes: The names by output. The key is an empty string if the Learner names no output.
-        outputs: The model's outputs.
 
     Returns:
         The names keyed by that output, and a list of notes. If the names are not used, the dict is empty and the notes

@@ -1,7 +1,4 @@
-"""Converts a float32 ONNX model to float16 or int8 for serving. Its inputs and outputs stay the same.
-
-A `BlockModel` is the ONNX model (`proto`) together with its cut points and its side heads.
-"""
+"""Converts a float32 ONNX model to float16 or int8 for serving. Its inputs and outputs stay the same."""
 
 from __future__ import annotations
 

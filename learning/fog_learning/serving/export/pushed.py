@@ -3,7 +3,7 @@
 It infers from the graph what the outputs mean: a label (the predicted class itself), scores, or probabilities. It also
 makes the few changes that serving needs.
 
-A node is an ONNX operator. A free axis has variable length, written -1 in a shape.
+A node is an ONNX operator.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Converts the result of a training job to one float32 ONNX model, for serving. Does not import torch.
 
-The ONNX model takes raw rows and applies the scale by itself. A model may have several sources, each of which supplies
-other features of the same examples, and is then called joint.
-
-A `value` is the name of a tensor in the graph.
+The ONNX model takes raw rows and applies the scale by itself.
 """
 
 from __future__ import annotations
@@ -131,7 +128,6 @@ def build_result_model(
     the outputs and the metadata of the whole model.
 
     Args:
-        content: The bytes of the result.
         card: A model card to use instead of the file's.
         write_module: Converts a custom or pretrained module, which needs torch.
         write_multi_source: Converts a custom module with several sources.

@@ -3,9 +3,6 @@
 The start encodes the columns of each row, and applies the scale of the training: `(x - shift) / divide`. The
 end converts regression outputs back to their original unit. Both compute in float64, as training and
 `fog_learning.load` do, because a shift rounded to float32 would move every row.
-
-`Inputs` describes the training data's shape, columns and scale. A column of the kind "word" is categorical. A `value`
-is the name of a tensor in the graph. `writer.node` adds an ONNX operator, and returns the name of its output.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Flattens whatever a torch module returns into named tensors, which become the outputs of its ONNX export.
 
 The result may be a tensor, or nested tuples, lists, dicts and dataclasses. Some modules, such as object detectors,
-return a list with one entry per row. Error texts are marked `public` because they quote no training data, and so may
-leave the node.
+return a list with one entry per row.
 """
 
 from __future__ import annotations

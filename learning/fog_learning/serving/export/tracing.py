@@ -1,7 +1,7 @@
 """Converts a torch module to ONNX for serving, and records test cases against which the file is checked.
 
 The module and an example batch come from a Learner. This runs in the Learner's process, so it imports only parts of
-foglearn that need no more than numpy. A free axis has variable length.
+foglearn that need no more than numpy.
 
 The example may be private data. An error's text is therefore marked `public`, or is a `Problem`.
 """
@@ -81,7 +81,6 @@ def trace(
         learner: The Learner's class name, for messages.
         module: The module, with its trained weights.
         example: One batch of inputs, as a tensor or as a tuple or dict of tensors.
-        opset: The version of ONNX's operator set.
         sizes: The batch sizes of the test cases.
         synthetic: Use only the shapes and types of the example, whose values may be private.
 

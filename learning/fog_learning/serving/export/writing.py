@@ -4,8 +4,7 @@ This is the part of the export that runs in the Learner's own process, so it imp
 more than numpy. Another process then checks the file against the test cases recorded here.
 
 A Learner's "module" is its model: a torch module, a scikit-learn estimator or an ONNX model. It may also declare the
-names of its `classes` and `features`, and how an `image` or `sound` file is preprocessed. Error texts are marked
-`public` because they quote no training data, and so may leave the node.
+names of its `classes` and `features`, and how an `image` or `sound` file is preprocessed.
 """
 
 from __future__ import annotations
@@ -47,9 +46,7 @@ def write(
 
     Args:
         learner: Provides the module, the example input and the declarations.
-        weights: The trained weights.
         file: Where the model is written.
-        opset: The version of ONNX's operator set.
         sizes: The batch sizes on which the file will be compared with the module.
         initial: Use the Learner's initial weights instead of `weights`.
         synthetic: Use only the shapes and types of the example, whose values may be private.
@@ -189,7 +186,6 @@ def _parse_names(value: Any) -> list[str] | None:
 
 
 def _to_json_types(value: Any) -> Any:
-    """Convert a value to the types that JSON has."""
     if isinstance(value, Mapping):
         return {str(key): _to_json_types(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

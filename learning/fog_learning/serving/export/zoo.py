@@ -1,11 +1,4 @@
-"""Writes the built-in models as ONNX operators, directly from their weights, for serving. Does not import torch.
-
-A `value` is the name of a tensor in the graph.
-
-A joint model has several data sources that see different features of the same examples. Each source runs its own first
-blocks, called its branch. The branches' outputs are concatenated, pass an optional linear layer (the junction), and go
-through the shared blocks.
-"""
+"""Writes the built-in models as ONNX operators, directly from their weights, for serving. Does not import torch."""
 
 from __future__ import annotations
 

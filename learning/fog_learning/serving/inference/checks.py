@@ -3,9 +3,8 @@
 They are checked against the model's `Signature`, which describes its inputs and outputs. The values are checked in
 `arrays.py`. A `*_problem` function returns a message for the user, or None if all is well.
 
-`signature.batches` says that rows are independent and may be batched. A free axis is one of variable length, written -1
-in a shape. A model with `length_outputs` takes one row and gives outputs of varying length, so the node runs a
-request's rows one by one and pads the outputs. It runs those of any other model that takes single rows one by one too.
+A model with `length_outputs` takes one row and gives outputs of varying length, so the node runs a request's rows one
+by one and pads the outputs. It runs those of any other model that takes single rows one by one too.
 """
 
 from __future__ import annotations
@@ -46,7 +45,6 @@ DTYPES: Final[dict[Datatype, str]] = {
     "FP64": "<f8",
     "BYTES": "|O",
 }
-"""The numpy dtype for each datatype."""
 ITEM_BYTES: Final = {
     datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()
 }

@@ -2,8 +2,6 @@
 
 A declaration is a dict that says how a node preprocesses a file in a request into the model's input. Keys that the user
 leaves out are inferred from the input's shape and type. All errors are ConfigError, and name the key.
-
-A free axis is one of variable length, written -1 in a shape.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Puts a model's outputs into flat JSON fields, which a dashboard or a PLC gateway can read without a program.
 
-Events and the flat answers of HTTP and MQTT have these fields. A row is one example of a request. The module uses no
-numpy, because the worker's pure core answers devices with it, and because plain Python is faster for a single row.
+Events and the flat answers of HTTP and MQTT have these fields. The module uses no numpy, because the worker's pure core
+answers devices with it, and because plain Python is faster for a single row.
 """
 
 from __future__ import annotations
@@ -90,7 +90,6 @@ def flat_answers(
 
     Args:
         signature: That of the version that answered.
-        outputs: All outputs of the model.
         rows: The number of rows in the request. The default is one, unless the model batches its rows.
         max_values: An output with more values in a row is left out without being decoded, and named in OMITTED_FIELD.
     """

@@ -1,7 +1,7 @@
 """Compares a request's values with the model's training table, to warn of what the model would silently misread.
 
-A word is a categorical value. The vocabulary is secret from the broker and from clients. So it travels in the
-metadata of the ONNX file and not in the `Signature`, and a warning quotes neither it nor a value.
+The vocabulary is secret from the broker and from clients. So it travels in the metadata of the ONNX file and not in the
+`Signature`, and a warning quotes neither it nor a value.
 """
 
 from __future__ import annotations

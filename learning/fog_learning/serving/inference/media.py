@@ -1,8 +1,7 @@
 """Decodes the image files, recordings or texts in an inference request into the model's input array.
 
-Each becomes one row, or several pieces if it is longer than the model takes. The `Signature` describes the input and the
-preprocessing. A `DeclaredImage` is preprocessing that the model's author has specified, including the `scale` (the
-range of the pixel values), the mean and the std. Nodes use this module, and so do clients that decode files themselves.
+Each becomes one row, or several pieces if it is longer than the model takes. Nodes use this module, and so do clients
+that decode files themselves.
 """
 
 from __future__ import annotations

@@ -76,7 +76,6 @@ HTTP_STATUS: Final[dict[RefusalReason, int]] = {
     "queue_full": 503,
     "deadline": 504,
 }
-"""The HTTP status for each reason of a refusal."""
 
 
 class InferTensor(Struct, frozen=True, gc=False):

@@ -1,8 +1,7 @@
 """Opens and runs the ONNX Runtime sessions in which a node serves models.
 
-The sessions read no other file, because a model may be untrusted, and log nothing, because inputs may be private. A
-`Feed` is the input arrays by name, and a `BadRun` is a failure whose message quotes none of their values. This module
-imports neither torch nor the package `onnx`.
+The sessions read no other file, because a model may be untrusted, and log nothing, because inputs may be private. This
+module imports neither torch nor the package `onnx`.
 """
 
 from __future__ import annotations

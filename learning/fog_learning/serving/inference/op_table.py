@@ -1,8 +1,8 @@
 """Declares the ops of serving.
 
-It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
-model, which stays in the job's worker process and is passed by a ref. The last seven ops serve a model that is split
-between nodes into blocks of layers.
+A task requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a
+loaded model, which stays in the job's worker process and is passed by a ref. The last seven ops serve a model that is
+split between nodes into blocks of layers.
 
 | op          | input refs      | argument               | new ref | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|

@@ -1,7 +1,7 @@
 """Runs one node's segment of a model that is split between nodes.
 
-A segment is a range of consecutive blocks. It takes the tensors that cross the cut before it, and gives those that cross
-the next, or else the model's outputs. A block may have a side head, at which confident rows exit early.
+A segment is a range of consecutive blocks. It takes the tensors that cross the cut before it, and gives those that
+cross the next, or else the model's outputs.
 """
 
 from __future__ import annotations

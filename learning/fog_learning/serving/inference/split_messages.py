@@ -1,8 +1,7 @@
 """The messages between nodes that each compute a part of one model for inference. Does no I/O.
 
-An entry sends each run of a batch along a chain of segments, which are nodes that compute later blocks of layers. A row
-may finish before the last block at a side head, a small classifier for early exit. An entry may have several
-alternative chains, each identified by a key.
+An entry sends each run of a batch along a chain of segments, which are nodes that compute later blocks of layers. An
+entry may have several alternative chains, each identified by a key.
 
 - ForwardedRows carries a run from the entry to a segment, and on to the next.
 - ChainResult returns to the entry from the segment at which the run has finished or failed.

@@ -1,9 +1,5 @@
 """The keys of a serving job's file that split its model between nodes, and the sizes of the resulting parts.
 
-A model is a sequence of blocks of layers, and can be cut between any two. The entry node receives the requests and
-computes the first blocks. Helper nodes compute the later segments, each a range of blocks. A side head is a small
-classifier after a block, at which a confident row can exit early.
-
 An `Export` describes the model's ONNX files: `whole` is the full model, `blocks` has the file of each block, and
 `borders` the cut point (the tensors that cross) after each. Both the coordinator and the nodes use this module, which does no
 I/O.

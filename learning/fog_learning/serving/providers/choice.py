@@ -1,7 +1,7 @@
 """Chooses an execution provider (an accelerator such as CUDA) for each ONNX graph that a worker serves.
 
 The CPU answers requests until a provider has given the same outputs on test inputs, and again whenever that provider
-fails. Each provider runs in a child process. Throughout, a feed is the input arrays of one run, by name.
+fails. Each provider runs in a child process.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks on synthetic inputs that an execution provider (an accelerator) gives the same outputs as the CPU.
 
-A serving worker does this before it lets the provider answer requests. A feed is the input arrays of one run, by name.
+A serving worker does this before it lets the provider answer requests.
 """
 
 from __future__ import annotations

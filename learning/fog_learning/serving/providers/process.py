@@ -1,8 +1,8 @@
 """Runs an ONNX Runtime execution provider (an accelerator such as CUDA) in a child process of a serving worker.
 
-This isolates the worker from the provider's crashes, hangs and slow model loads (ADR 58). The
-worker sends commands over a socket, each a dict with the action (`load`, `run` or `drop`) under `do`, together with
-named arrays. A graph is an ONNX model. A test run checks a loaded graph, whereas other runs answer a client's request.
+This isolates the worker from the provider's crashes, hangs and slow model loads (ADR 58). The worker sends commands
+over a socket, each a dict with the action (`load`, `run` or `drop`) under `do`, together with named arrays. A test run
+checks a loaded graph, whereas other runs answer a client's request.
 """
 
 from __future__ import annotations

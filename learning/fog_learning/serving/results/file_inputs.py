@@ -74,7 +74,6 @@ class _FileReader:
     def __init__(self, kind: str, declaration: Any, spec: TensorSpec) -> None:
         self._kind = kind
         self._keys = declaration
-        """The declaration, a dict of settings."""
         self._spec = spec
 
     def read(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -477,9 +477,6 @@ def with_frozen_base(
 
     Args:
         path: The name of the result in errors.
-        card: The result's model card.
-        spec: The result's model.
-        weights: The result's tensors.
         allow_models: The code that may run, as in `load`.
         files: Weight files by name. `model.weights` is looked up here before $FOGLEARN_DATA.
 

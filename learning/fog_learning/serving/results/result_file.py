@@ -119,7 +119,6 @@ def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDeta
     Args:
         path: The file. Weights without a card are described by the JOB.json beside them, if that names their digest and
             their model.
-        content: The file's bytes.
         supplied: The details that a result of format version 1 lacks.
 
     Returns:

@@ -3,8 +3,6 @@
 `load`, `infer`, `interrupt` and `shadow` are ops: computations that a serving task requests by name, as
 declared in `fog_learning.serving.inference.op_table`. An op gets the task's message as `inputs["argument"]`, and
 returns outputs and metrics. The output `result` is its reply to the task. The ops work with any runtime.
-
-A feed is the input arrays of one run by name, with one row for each example.
 """
 
 from __future__ import annotations

@@ -36,7 +36,6 @@ class StoredWeights(Struct, frozen=True):
 
     arrays: Arrays
     digest: str
-    """The digest of the file."""
     untrained: frozenset[str] | None
     """The names of the tensors that are not trained, or None unless the file declares that it holds a full model."""
     frozen: frozenset[str] = frozenset()

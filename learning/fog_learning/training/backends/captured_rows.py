@@ -1,7 +1,7 @@
 """Turns the examples that a node captured while serving a model into a data set on which to retrain that model.
 
-The rows get the same form as the old rows, the data on which the served version of the model was trained. `public`
-marks an error text that reveals nothing about them. This module does not import torch.
+The rows get the same form as the old rows, the data on which the served version of the model was trained. This module
+does not import torch.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The checks of a node's data before a job starts, and the summary that the node reports. Needs no torch.
 
-A node holds slots, or only evaluates. A problem is a sentence for the user. `public(...)` marks one that reveals
-nothing about the node's rows, and so may leave the node.
+A problem is a sentence for the user.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ the job before its start. If the coordinator then names that digest in `Inputs.f
 all nodes share, training and aggregation leave the base out of their outputs. The server's worker adds it back when it
 submits the final model. Tensors that are unfrozen later are sent like any others (see
 `fog_learning.training.backends.unfreezing`).
-
-A block is a top-level submodule: the tensors whose names agree up to the first dot.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ For `train` and the evaluations, this backend calls the Learner in a separate pr
 numpy. There is one Learner for each slot.
 
 A job may also have a Strategy, the user's own aggregation. Its config and its extras (arrays for the Learners) travel
-with the weights as additional tensors, the sidecar. An error text that is wrapped in `public` reveals nothing about the
-data, so it may leave the node.
+with the weights as additional tensors, the sidecar.
 """
 
 from __future__ import annotations
@@ -61,7 +60,6 @@ DRY_RUN_DP_STEPS: Final = 2
 MAX_STATE_COPIES: Final = 5
 """The number of copies of `round.state` that a worker may hold so that rounds can be repeated."""
 MAX_WARNINGS: Final = 8
-"""The maximum number of warnings for one slot."""
 UNCHANGED_WEIGHTS_WARNING: Final = (
     "a round of training changed no weight; check that train returns the new weights, "
     "that the optimiser steps the model's parameters, and that the learning rate is above 0"
@@ -85,7 +83,6 @@ class LearnerBackend(ArrayBackendDefaults):
 
     Args:
         slots: The slot of each local task that has one.
-        roster_size: The number of slots in the whole job.
         paths: The node's data sets by name.
         weights: The node's weight files by name.
         allow_models: The installed code that a job may name on this node.

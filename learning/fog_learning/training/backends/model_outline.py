@@ -1,7 +1,6 @@
 """Loads a job's data set and derives its model spec (the description of the architecture), without torch.
 
-All backends share these functions. With `data.views`, each slot sees its own features of all rows, instead of a share
-of them.
+All backends share these functions.
 """
 
 from __future__ import annotations

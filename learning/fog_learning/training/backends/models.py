@@ -1,8 +1,6 @@
 """Builds the torch model of a training job on one node: its spec (architecture), its modules and its initial weights.
 
-The ops get their modules from here. The model is either built in or custom, which means that a user's factory function
-(`spec.factory`) builds it. A custom model may have a frozen base: tensors that training does not change, which every
-node can rebuild and which therefore need not be sent.
+The ops get their modules from here.
 """
 
 from __future__ import annotations
@@ -73,7 +71,6 @@ class Models:
     between ops, so each op loads its weights first and copies the result out afterwards.
 
     Args:
-        device: The device and dtype of the modules.
         shape_of_slot: Returns the input shape and class count of a slot, for a job that does not state them. It raises
             DataError if the node lacks the data.
         allow_models: The factories and modules that `model.import` may name on this node.

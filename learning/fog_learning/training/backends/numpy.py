@@ -1,7 +1,7 @@
 """The numpy backend, with which a worker that only aggregates models can start without importing torch (ADR 25).
 
-A backend runs one job's ops on one node. Each op names its engine, the library that computes it. This backend runs the
-ops of the engine `plain` (numpy) itself, and opens the backend of another engine only when an op first needs it.
+Each op names its engine, the library that computes it. This backend runs the ops of the engine `plain` (numpy) itself,
+and opens the backend of another engine only when an op first needs it.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class PlainBackend(ArrayBackendDefaults):
     # -- Backend ---------------------------------------------------------------------------
 
     def preflight(self) -> list[str]:
-        """Return the reasons why the job cannot start here. `public` marks a text that reveals no private data."""
+        """Return the reasons why the job cannot start here."""
         try:
             if problem := missing_shape_reason(self.job):
                 return [public(problem)]

@@ -1,10 +1,6 @@
 """The preflight: the checks of a job's torch model and data on one node, before the job starts.
 
-A node holds slots, or only aggregates and evaluates. The model is built in, or is a user's custom module
-(`spec.factory` is then set).
-
-A problem is a sentence for the user. `public(...)` marks one that reveals nothing about the node's rows, and so may
-leave the node.
+A problem is a sentence for the user.
 """
 
 from __future__ import annotations
@@ -156,7 +152,6 @@ def run_preflight(
 
     Args:
         backend: Holds the job, and its model and data on this node.
-        device: The job's device on this node.
         slots: The data slots of the local tasks.
         evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
         group_backends: Copies of the backend for each other model in use here, if groups of nodes have their own.

@@ -1,7 +1,6 @@
 """Converts a node's data set to the pixels or token ids that a pretrained model takes, as the data set is loaded.
 
-`public(...)` marks an error text that reveals no private data, and so may leave the node. This module does not import
-torch.
+This module does not import torch.
 """
 
 from __future__ import annotations

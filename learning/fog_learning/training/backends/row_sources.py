@@ -41,7 +41,6 @@ class Examples:
     target_scale: tuple[Tensor, Tensor] | None = None
     """The (shift, divide) of a regression's targets."""
     device: torch.device = CPU_DEVICE
-    """The device that the model is on."""
     raw_rows: Index | None = None
     """The rows of a table whose columns, such as words, cannot be encoded until the nodes have agreed on a vocabulary.
     Until then `x` is a placeholder for the checks before the job starts.

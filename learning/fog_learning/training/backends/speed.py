@@ -25,7 +25,6 @@ from fog_learning.training.optimizers import optimizer_step, prepare_optimizer_s
 BATCH_SIZE: Final = 32
 BUDGET_S: Final = 0.05
 MIN_TIMED_RUNS: Final = 4
-"""The minimum number of runs in each measurement."""
 FORWARD_PASSES_PER_STEP: Final = 3
 """The cost of a training step, in forward passes."""
 

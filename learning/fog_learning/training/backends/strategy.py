@@ -290,8 +290,6 @@ def with_strategy(
     """Wrap the backend of a job that has the section `strategy`.
 
     Args:
-        backend: The backend to wrap.
-        job: The job.
         roster_size: The number of data slots in the whole job.
         strategy: The Strategy's process, or None on a node that does not run the root.
         dry_run: Whether the preflight tries the Strategy once. A job that has already started does not need that.

@@ -1,7 +1,4 @@
-"""The torch backend, which holds a job's model and a node's rows for the worker on that node.
-
-The job's tasks request ops from it.
-"""
+"""The torch backend, which holds a job's model and a node's rows for the worker on that node."""
 
 from __future__ import annotations
 
@@ -63,9 +60,7 @@ class TorchBackend:
     thread count and kind of processor, so an op can be repeated after a crash.
 
     Args:
-        job: The job.
         slots: The data slot of each local task that has one.
-        roster_size: The number of slots in the whole job.
         paths: The paths of this node's data sets by name, from `datasets:` in the agent's configuration.
         weights: The paths of this node's weights files by name, from `weights:` in the agent's configuration.
         allow_models: The factories and modules that `model.import` may name on this node.

@@ -118,7 +118,6 @@ def _check_input(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
 
 
 def _clear_opacus_state(module: nn.Module) -> None:
-    """Remove what Opacus leaves on the module."""
     for parameter in module.parameters():
         parameter.grad = None
         for name in ("_norm_sample", "grad_sample", "_current_grad_sample"):

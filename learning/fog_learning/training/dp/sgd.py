@@ -59,7 +59,6 @@ def noisy_gradients(
     The caller updates the weights between two steps.
 
     Args:
-        module: The module to train.
         compute_losses: Computes the per-row losses of a batch.
         row_count: The number of training rows on this node.
         mechanism: The number of `steps`, the sampling `rate`, the clipping norm `clip`, the noise multiplier `sigma`,

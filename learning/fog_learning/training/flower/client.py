@@ -1,8 +1,7 @@
 """Lets a client written for the federated learning framework Flower train in a foglearn job (docs/how-to/flower.md).
 
 It adapts the client to `Learner`, foglearn's interface for a user's training code, by acting as its Flower server. This
-runs in the child process that a worker starts for that code. `public(...)` marks an error text that reveals no private
-data, and so may leave the node.
+runs in the child process that a worker starts for that code.
 """
 
 from __future__ import annotations
@@ -47,7 +46,6 @@ class FlowerLearner(Learner):
     """A Learner that turns each call into a Flower message for the user's client.
 
     Args:
-        context: Where the Learner runs. Its `slot` is the number of this node's part of the data, out of `slots`.
         client: A ClientApp, a `client_fn`, or a NumPyClient instance or class.
         arguments: The job's `learner.arguments`, which set up this adapter.
         config: The job's `learner.config`, which is added to the config of each message.

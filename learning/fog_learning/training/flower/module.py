@@ -1,8 +1,7 @@
 """Rebuilds the torch module of an app for the federated learning framework Flower, so that its result can be served.
 
 A Flower client shares only arrays, but the export to ONNX needs a module, which the job names in `learner.arguments`.
-This runs in the child process of the job's Learner, the adapter around the user's training code. `public(...)` marks an
-error text that reveals no private data.
+This runs in the child process of the job's Learner, the adapter around the user's training code.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Hides the differences between the releases of Flower, the federated learning framework whose apps foglearn can run.
 
 Import this before any other part of Flower, so that an outdated release gives a clear error instead of an ImportError.
-`public(...)` marks that error's text as free of private data.
 """
 
 from __future__ import annotations

@@ -112,7 +112,6 @@ class UserCodeHost:
         self.current_activity = ""
         """The part of the user's code that is running, for error messages."""
         self.folder: str = setup["project"]
-        """Where the user's code is."""
         if self.folder:
             os.chdir(self.folder)
             sys.path.insert(0, self.folder)

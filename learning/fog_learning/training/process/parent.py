@@ -51,7 +51,6 @@ class OutputForwarder:
         self._label = label
         self._line_count = self._byte_count = 0
         self.last_line = ""
-        """The newest line."""
         self._read_lock = threading.Lock()
         self._partial_line = b""
         self._ended = False

@@ -1,7 +1,6 @@
 """Builds and calls a Strategy in a child process of the job's worker.
 
-The other end is backends/strategy.py. Each public method of `StrategyHost` answers the request of its name. Requests
-and replies consist of JSON values and named groups of arrays.
+The other end is backends/strategy.py. Each public method of `StrategyHost` answers the request of its name.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The user passes them to a TorchLearner, which trains them in a federated job. Its `extras` are further objects with
 state, and `keep_state` carries all such state from round to round. Given `loss=`, it runs its built-in training loop in
-place of the user's. `public(...)` marks a text that reveals no private data.
+place of the user's.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """

@@ -1,8 +1,6 @@
 """`TorchLearner`, which trains a user's torch module in a federated job, with their loaders and functions.
 
-It implements `Learner`, the interface through which a node trains and evaluates. Before a job starts, each node calls
-`train` once as a dry run (`round.trial`) and discards the result. `public(...)` marks a message that reveals no private
-data, and so may leave the node.
+Before a job starts, each node calls `train` once as a dry run (`round.trial`) and discards the result.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """

@@ -1,8 +1,7 @@
 """Counts, seeds and shortens the data loaders that a user passes to a TorchLearner for training in a federated job.
 
-A TorchLearner wraps the user's PyTorch model and loaders. The count of examples is the node's weight in the average. A
-shortened loader serves for the dry run that a node makes before the job starts. `public(...)` marks an error text that
-reveals no private data.
+The count of examples is the node's weight in the average. A shortened loader serves for the dry run that a node makes
+before the job starts.
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """

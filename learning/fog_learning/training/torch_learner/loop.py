@@ -1,7 +1,6 @@
 """The built-in training loop of a TorchLearner, for a user who gives a loss in place of a training function.
 
-A round is one epoch, either plain or with differentially private SGD (DP-SGD). `public(...)` marks an error text that
-reveals no private data.
+A round is one epoch, either plain or with differentially private SGD (DP-SGD).
 
 This file is also imported by the user's own Python interpreter, which may lack foglearn's dependencies.
 """
