@@ -1,7 +1,7 @@
 """A simulated LTE cell, with the movement of its nodes and the radio resource blocks that they share.
 
-A simulation has one `Cell`, and a `Terminal` for each node in it. Time is virtual, and is kept by the `Kernel`, the
-simulator's event queue. A frame is one message on the link, and a flow is one node's stream of frames.
+A simulation has one `Cell`, and a `Terminal` for each node in it. A frame is one message on the link, and a flow is one
+node's stream of frames.
 
 The blocks are shared by proportional fairness, which maximises the sum of the logarithms of the nodes' mean rates. For
 r blocks of rate c each, log(r c) = log r + log c. So the best shares do not depend on c, and are equal among the nodes
@@ -93,7 +93,6 @@ class BlockAllowance(Struct):
 
     remaining_bytes: int
     bytes_s: float
-    """The rate in bytes per second."""
     carried_bytes: int = 0
 
     def take(self, size: int) -> int:

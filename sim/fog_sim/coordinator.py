@@ -83,7 +83,6 @@ class SimCoordinator:
         self.rules = rules
         self._credentials = credentials
         self.port = Port(WIRED)
-        """The network interface."""
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         """The journal, by table and key."""
         self.results: dict[str, bytes] = {}

@@ -51,7 +51,6 @@ class OpCosts(Struct, frozen=True):
     """The cost model of one job's ops."""
 
     method: Method
-    """The learning algorithm, such as fedavg, with the list of its ops."""
     workload: Workload
     """The sizes that the FLOPs depend on, such as the parameter count and the FLOPs of one batch."""
     spec: ModelSpec | None = None
@@ -123,7 +122,7 @@ def _step_fraction(workload: Workload, share: float) -> float:
 
 
 def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 1) -> OpCosts:
-    """Return the op costs of a job with this model. `slots` is the number of slots in the whole job."""
+    """Return the op costs of a job with this model."""
     method, settings = resolve_method(job)
     # If the method splits the model between nodes, these are the forward FLOPs of each part.
     segments = method.segments.flops(job, settings, spec, slots) if method.segments is not None else ()
@@ -167,7 +166,6 @@ def torch_backend(
 
     Args:
         slots: The slot of each data task.
-        roster_size: The number of slots in the whole job.
         allow_models: The modules and factories that `model.import` may name.
         weights: Weight files by name, like an agent's `weights:` section.
         inherited: The input shape, scaling and classes of the model that the job retrains (`retrain.model`).

@@ -1,8 +1,5 @@
 """Runs one training job in a single thread by direct calls, without worker processes or a network.
 
-A job consists of tasks, such as a server and its trainers. Each is described by a `Peer` and implemented by a state
-machine, which takes an event and returns commands. One command is to run an op. The job ends with its root.
-
 All events and ops go through a single FIFO queue. Messages are passed as objects. Only a tensor that is sent is copied,
 once, because its sender may change it later. The job's clock stands still until all tasks are waiting, and then jumps
 to the next timer. Nothing can be lost, so no checkpoints are kept.
@@ -64,9 +61,7 @@ class DirectTasks:
     """Drives all tasks of a job in this thread until the root finishes.
 
     Args:
-        job: The job.
         backend: A backend that has all slots.
-        peers: All tasks of the job.
         root: The id of the root task.
         row_permissions: Which nodes may share training rows with each other.
         on_close: Called with the number of each closed round.

@@ -1,8 +1,7 @@
 """The network interfaces of simulated nodes, with their queues, byte counts and radio energy.
 
-Time is virtual, and is kept by the `Kernel`, the simulator's event queue. A node has either a link of its own
-(`LinkModel`), or is a `Terminal` in an LTE cell, whose resource blocks (the `Band`) it shares with other nodes. The
-base station can also grant it one dedicated block for a number of bytes, its allowance.
+A node has either a link of its own (`LinkModel`), or is a `Terminal` in an LTE cell, whose resource blocks (the `Band`)
+it shares with other nodes. The base station can also grant it one dedicated block for a number of bytes, its allowance.
 
 A radio's tail is the time for which it stays in a high-power state after a transfer. A promotion is its switch from
 idle to that state. Names that end in `_j` are joules, and those in `bytes_s` are bytes per second.

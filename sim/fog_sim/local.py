@@ -75,7 +75,6 @@ def run_local(
     rounds or choices based on measured speed.
 
     Args:
-        job: The job.
         nodes: The number of data nodes, or all nodes as for `Simulation`. With None, the job decides.
         backend: Opens the backend that runs the ops.
         on_round: Called with the number of closed rounds and the total number of rounds.

@@ -19,7 +19,6 @@ from fog_coordinator.state.effects import CheckModel
 from fog_learning.core.model_card import read_card
 
 CHECK_S: Final = 0.5
-"""Virtual seconds that a check takes."""
 STANDIN_PREFIX: Final = b"standin"
 """The first bytes of a file that stands in for an ONNX model."""
 STANDIN_SIGNATURE: Final = Signature(

@@ -1,8 +1,8 @@
 """The simulator's MQTT brokers and connections, with rates, latency, loss, outages and restarts.
 
-Time is virtual, and is kept by the `Kernel`, the simulator's event queue. A `Port` is a node's network interface, and a
-frame is one MQTT message. Topics, filters and payloads are the real ones. A message to one node has the topic
-`fog/v1/{fleet}/{plane}/{site}/{receiver}/{sender}/{kind}`, where a site is a group of nodes on one local network.
+A `Port` is a node's network interface, and a frame is one MQTT message. Topics, filters and payloads are the real ones.
+A message to one node has the topic `fog/v1/{fleet}/{plane}/{site}/{receiver}/{sender}/{kind}`, where a site is a group
+of nodes on one local network.
 
 Without site brokers, every message passes through its sender's uplink, the single broker in the cloud, and each
 receiver's downlink. A node with a `local` interface is at a site that has its own broker. Messages within the site use
@@ -304,7 +304,6 @@ class SimBroker:
             self._route_in_site(port.site, packet, retain)
 
     def _route_in_site(self, site: str, packet: Packet, retain: bool) -> None:
-        """Route a message at the broker of a site."""
         for connection in self._receive_and_match(site, packet):
             if connection.port.site == site or self.mobility is not None:
                 self._deliver(connection, packet)

@@ -1,7 +1,7 @@
 """A node of the simulator, which runs the real logic of the agent and of its workers in virtual time.
 
 The agent's logic is `AgentCore`, which does no I/O but returns effects. Processes, the disk and the duration of ops are
-modelled, but the ops really compute their values. `world.kernel` is the simulator's clock and event queue.
+modelled, but the ops really compute their values.
 """
 
 from __future__ import annotations
@@ -88,7 +88,6 @@ class SimNode:
         self.board = resolve_board(model.board, profile.tier, model.idle_w, model.core_w)
         """The idle and busy power of the hardware."""
         self.port = port
-        """The network interface."""
         self.disk = SimDisk()
         self.on_table: Callable[[Placement], None] = lambda table: None
         """Called with every placement table (which part of a job runs where) that a worker here receives."""

@@ -4,8 +4,7 @@ In such a job, each node trains at its own pace on its slot. The server buffers 
 full buffer as one round, which gives a new model version. Only a star, where all nodes report to one server, can be
 replayed. See docs/methods/async.md.
 
-The backend runs the same ops as in the job. In their inputs and outputs, "own" is the state that a node keeps between
-trainings, and `numbers` are an op's scalar parameters.
+The backend runs the same ops as in the job.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ def replay(
     threads as on the node.
 
     Args:
-        job: The job.
         backend: A backend that has the data of all slots.
         orders: The `RoundRecord.order` of each round, starting with round 1. It lists the updates in order of arrival,
             as (slot, the number of that node's local training, the model version from which it trained).

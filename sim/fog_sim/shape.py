@@ -1,8 +1,7 @@
 """Derives the nodes of a simulated fleet from a file (`fogctl sim --topology FILE`) or from a job's `topology`.
 
-Each node has a site and a tier, its class of hardware: `thing`, `edge`, `fog` or `cloud`, from the smallest up. A job's
-`topology` is its aggregation tree, whose leaves hold the data and whose inner nodes each combine the updates of a
-cluster of children. A topology file looks like this:
+A job's `topology` is its aggregation tree, whose leaves hold the data and whose inner nodes each combine the updates of
+a cluster of children. A topology file looks like this:
 
     groups:                                     # names: thing-001 …, edge-01 …, fog-1 …
       - {tier: thing, sites: 50, per_site: 9}   # site-1 … site-50
@@ -108,7 +107,6 @@ def _leaf_tier(job: JobFile) -> str:
 
 
 def _name_nodes(sites_by_tier: dict[str, list[str]]) -> list[NodeSpec]:
-    """Return one node for each listed site, numbered within its tier."""
     return [
         NodeSpec(f"{tier}-{index:0{len(str(len(sites)))}d}", tier, site)
         for tier in TIERS

@@ -1,8 +1,7 @@
 """The top level of the simulator, which runs a whole fleet in virtual time.
 
 The coordinator, each node's agent and each job's workers run their real logic, their `core`. Machines and links are
-modelled. A node has a tier, its class of hardware (`thing`, `edge`, `fog` or `cloud`), and a site, within which the
-`d2d` (device to device) link is used.
+modelled.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Opens the backend that runs the ops of a paper's experiment.
 
-A data set is read once for all runs, because some take longer to unpack than to train on. The training data is divided
-into `roster_size` numbered parts, called slots, one for each node.
+A data set is read once for all runs, because some take longer to unpack than to train on.
 """
 
 from __future__ import annotations

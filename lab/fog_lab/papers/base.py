@@ -99,7 +99,6 @@ class TableRow(Struct, frozen=True):
     std: float | None = None
     note: str = ""
     extra_json: dict[str, Any] = {}
-    """Additional keys for this row in the JSON report."""
 
     def as_json(self) -> dict[str, Any]:
         fields = {name: getattr(self, name) for name in ("row", "column", "paper", "ours", "std", "unit", "note")}

@@ -45,8 +45,7 @@ CLOUD_NODE = NodeModel(flops=50e9, disk_bytes_s=200e6)
 class FixedTask(Struct, frozen=True):
     """A task of a FixedFleet. It runs alone on a node of the same name.
 
-    `role` is what it does in the training method, such as "server" or "trainer". `slot` is -1 for a task without data.
-    `parent` names the task above it in the star or tree. `tier` is the kind of its node: thing, edge, fog or cloud.
+    `slot` is -1 for a task without data. `parent` names the task above it in the star or tree.
     """
 
     name: str
@@ -117,8 +116,6 @@ class FixedFleet:
     and advances virtual time until the root has finished. Nodes never fail, and a failed op ends the run.
 
     Args:
-        spec: The content of the job file.
-        tasks: The placement.
         links: Returns the far link and the near link (or None) of a task's node. The far link may be a terminal of a
             radio cell.
         node_model: Returns the hardware model of a task's node.
@@ -132,7 +129,6 @@ class FixedFleet:
     """
 
     fleet = "stage"
-    """The fleet's name, which the nodes use in their MQTT topics."""
 
     def __init__(
         self,

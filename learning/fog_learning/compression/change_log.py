@@ -3,8 +3,6 @@
 When models are sent compressed, the receivers hold only an approximation of the sender's true weights, which is called
 the reference model. A digest identifies each version, and a compressed ("coded") change leads from one version to the
 next. A delivery is what a receiver is sent to reach a version: some changes, or the full model.
-
-This module handles only refs. The arithmetic is left to ops.
 """
 
 from __future__ import annotations

@@ -4,10 +4,7 @@ A channel is the part of a protocol that decides this. These classes are what th
 each protocol adds its own messages, as `protocols/star/server_channel.py` does. They do no I/O, and hold only refs. The
 plain channels have no state.
 
-A client is a number that the protocol chooses, usually its slot. A "reference model" is the approximation of the
-server's weights that the clients hold, and a "delivery" brings a client to its newest version. A "receipt" tells a
-client which of its updates were counted, so that it can add the others back to its error-feedback residual. A "scheme"
-is a codec with its parameter; "up" is from client to server, and "down" the other way.
+A client is a number that the protocol chooses, usually its slot.
 """
 
 from __future__ import annotations

@@ -37,7 +37,6 @@ class SentUpdate(Struct):
     base_digest: int = field(name="base")
     """The digest of the model from which the update was made."""
     coded: Ref
-    """The compressed update."""
     update_id: UpdateId = field(name="stamp")
     last_change: Ref | None = field(default=None, name="known")
     """The change that produced the model with `base_digest`. Some codecs need it to decode the update."""

@@ -1,8 +1,6 @@
 """The receiver's side of compressed models.
 
-A server sends its model as compressed changes of a reference model, the approximation that all receivers share. Each
-message carries a delivery: some changes, or the full model. This module holds only refs, and leaves the arithmetic to
-ops.
+This module holds only refs, and leaves the arithmetic to ops.
 """
 
 from __future__ import annotations

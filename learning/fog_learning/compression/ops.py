@@ -1,12 +1,8 @@
 """The ops of compression.
 
-An op takes tensors (`inputs`) and scalar `params`, and returns tensors and scalar metrics. `task` names the caller.
 `descriptor.py` lists the inputs and outputs of each.
 
-In the formulas, C is the codec, and the param `scheme` names it. `reference` is the approximate model that a sender and
-its receivers share, and `known` is its last change, which the tcs codec (time-correlated sparsification) needs. `like`
-is the model that the update `add` must match, and `n` a number of examples. Buffers are the tensors that no optimiser
-changes, and are not compressed.
+In the formulas, C is the codec, and the param `scheme` names it.
 
 A decoded update is rounded to the fixed-point grid of `strategies.fedavg`, so that sums do not depend on the order of
 arrival. That rounding error goes into the sender's error-feedback residual too.

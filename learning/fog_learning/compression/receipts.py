@@ -1,8 +1,6 @@
 """The server's record of which compressed updates it has counted, and which error-feedback residuals are lost.
 
-An update counts if it goes into the server's model. If it does not, its sender must add it back to the residual, so the
-server tells the sender in a receipt. A sender is identified by its slot, and an update by its round and its
-fingerprint, a short hash.
+A sender is identified by its slot, and an update by its round and its fingerprint, a short hash.
 """
 
 from __future__ import annotations
@@ -45,7 +43,6 @@ class ReceiptTracker(Struct):
     newest: RoundReceipt = RoundReceipt(previous_history_hash=0, history_hash=1, oldest_open_round=0, round=0)
     """The last closed round's receipt for all senders. Its `history_hash` covers all that was counted so far."""
     accounts: dict[int, SenderAccount] = field(default_factory=dict)
-    """The account of each sender, by slot."""
     lost_residual_count: int = field(default=0, name="losses")
     """The number of residuals that were lost with a disk."""
     lost_norm: float = field(default=0.0, name="lost")

@@ -1,8 +1,7 @@
 """The sender's side of compressed models.
 
 The sender has the true weights w, and shares a reference model w̃ with its receivers. It sends the compressed change D
-= C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds. A scheme is a
-codec with its parameter, and a delivery is what a receiver is sent: some changes, or the full model.
+= C(w − w̃), and everyone sets w̃ += D. Whatever the codec C leaves out stays in w − w̃ for later rounds.
 
 This module holds only refs, and leaves the arithmetic to ops.
 """
@@ -38,7 +37,6 @@ class ReferenceModel(Struct):
     Ops call that change `known`, and output it if their param `remember` is 1.
     """
     previous_digest: int = field(default=0, name="before")
-    """Digest of the previous model."""
     residual_norm: float = field(default=0.0, name="left")
     """Euclidean norm of w − w̃."""
 

@@ -64,8 +64,8 @@ class VectorLayout:
     ) -> Arrays:
         """Compress the vector, and add the buffers in which `model` differs from `template`.
 
-        `scheme` is the codec with its parameter. `last_change` is the model's previous change, from which one codec
-        predicts the positions to send. Raise OpError if the vector is not finite.
+        `last_change` is the model's previous change, from which one codec predicts the positions to send. Raise OpError
+        if the vector is not finite.
 
         The result is read-only (`frozen`), and holds the compressed bytes under the name PAYLOAD_TENSOR.
         """

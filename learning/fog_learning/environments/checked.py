@@ -1,10 +1,4 @@
-"""A wrapper that checks the results of a multi-agent reinforcement-learning environment, which may be user code.
-
-An environment runs E copies of itself at once, one episode in each, and `Spaces` declares its sizes. `reset` returns an
-`Observed`, and `step` a `Stepped` (see `base.py`). That has three rewards: the `team`'s, each agent's as if it were
-alone (`own`), and the team's divided among the agents (`split`). In environments whose agents serve requests, `asked`
-and `served` count those.
-"""
+"""A wrapper that checks the results of a multi-agent reinforcement-learning environment, which may be user code."""
 
 from __future__ import annotations
 

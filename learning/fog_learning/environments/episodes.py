@@ -1,8 +1,6 @@
 """Plays reinforcement-learning episodes in which the agents follow a fixed policy, and sums their results.
 
-The agents share one team reward. In some environments they earn it by serving the requests of simulated users, and each
-step then counts how many were made (`asked`) and `served`. In shapes, E is the number of parallel episodes and n the
-number of agents.
+In shapes, E is the number of parallel episodes and n the number of agents.
 """
 
 from __future__ import annotations

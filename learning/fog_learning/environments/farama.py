@@ -1,7 +1,7 @@
 """Adapts environments of Gymnasium and PettingZoo (the Farama libraries) to the `Environment` of `base.py`.
 
 That interface runs several episodes at once, so the adapter keeps one of their environments for each episode. This
-module needs the package's optional dependencies `rl`. An OpError reports a failure during an episode to the user.
+module needs the package's optional dependencies `rl`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Creates the reinforcement-learning environment that a job's settings describe, and wraps it in checks.
 
-Two environments are built in: in `uav`, drones fly over users and serve their requests, and in `blocks`, wireless links
-compete for resource blocks. Others come from Gymnasium, PettingZoo or a user's own module. A node imports such a module
-only if its configuration allows that.
+A node imports such a module only if its configuration allows that.
 """
 
 from __future__ import annotations
@@ -38,7 +36,6 @@ def open_environment(
 
     Args:
         settings: The job's `method.environment`.
-        agents: The number of agents in the environment.
         joint: Whether one agent acts for all of them.
         allowed: The code that this node may import (its `allow_models`).
 

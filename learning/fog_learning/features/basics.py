@@ -1,8 +1,6 @@
 """The checks of a job file's method, model, data, nodes and evaluation that apply whatever optional features it has.
 
-They raise ConfigError, with a text that begins with the key at fault. `method_of` gives the descriptor of the job's
-learning method, and `plan_of` gives that with the plan, which is the parsed `method` section. The number of slots is
-the number of nodes with data.
+They raise ConfigError, with a text that begins with the key at fault.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Validates the job file's section `compression`, for methods whose server averages compressed updates.
 
-`up` is the codec for the nodes' updates, and `down` the codec for the models that are sent back. A `Scheme` is a codec
-with its parameter, `amount`, which for `quantize` is the number of bits. `sign` is signSGD's majority vote, `tcs` is
-time-correlated sparsification, `union` sends back just the values that sparse updates have changed, and `auto` picks a
-codec for each node's link. A `Feature` lists rules in order: check functions, and `Conflict`s, each of which gives an
-incompatible setting, the reason that the user is shown, and optionally the test that detects it.
+A `Scheme` is a codec with its parameter, `amount`, which for `quantize` is the number of bits. `sign` is signSGD's
+majority vote, `tcs` is time-correlated sparsification, `union` sends back just the values that sparse updates have
+changed, and `auto` picks a codec for each node's link.
 """
 
 from __future__ import annotations

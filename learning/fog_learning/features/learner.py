@@ -1,7 +1,5 @@
 """Validates the job file's section `learner`, with which a Learner replaces the built-in training loop and the keys
 `model`, `data` and `loss`.
-
-`plan_of` gives the descriptor of the job's learning method, and the plan, which is the parsed `method` section.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Validates the job file's section `participation` (client sampling), with which only some nodes train in a round.
 
 With `participation.grants`, the server also asks the scheduler of its radio link which of the sampled nodes may send.
-`job.training_slots` is the number of nodes that can train, or 0 if the job file leaves it open, and `job.averaging` is
-the aggregation rule.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 Captured rows are requests that a node has stored while serving the model, and old rows are those of the job's data set.
 `retrain.old_rows` is the fraction of old rows in a batch. Each node decides for itself whether the job also trains on
 its captured rows, and they never leave that node.
-
-A `Feature` is something that a job can ask for. Each of its `Conflict`s gives a setting that cannot be combined with
-it, the reason that the user is shown, and optionally the test that detects it.
 """
 
 from __future__ import annotations

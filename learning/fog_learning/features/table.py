@@ -1,8 +1,7 @@
 """Lists all features and checks, in the order in which a job file is validated.
 
-A feature is something optional that a job can ask for, such as compression, together with the rules that the job must
-then obey. A step is a group of features and check functions that run until one fails. A function named `with_…` returns
-the job with derived values filled in. A new feature is added to VALIDATION_STEPS.
+A step is a group of features and check functions that run until one fails. A function named `with_…` returns the job
+with derived values filled in. A new feature is added to VALIDATION_STEPS.
 """
 
 from __future__ import annotations

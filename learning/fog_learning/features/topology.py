@@ -1,7 +1,7 @@
 """Validates the job file's section `topology`, which describes the aggregation tree of hierarchical federated learning.
 
-Each inner node is the head of a cluster, and averages the updates of its children. The job either names each node's
-parent (`parents`), describes the layers of heads (`layers`), or leaves the tree to the coordinator (`auto`).
+The job either names each node's parent (`parents`), describes the layers of heads (`layers`), or leaves the tree to the
+coordinator (`auto`).
 """
 
 from __future__ import annotations

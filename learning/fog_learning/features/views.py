@@ -1,8 +1,7 @@
 """Validates the job file's section `data.views`, in which several sources see different features of the same examples,
 as in vertical federated learning.
 
-A view may be some columns or a transformed image. In a method with `branches`, each source runs its own branch of one
-joint model, so views may differ in shape. A model is a sequence of blocks, and a branch is the first few. With
+In a method with `branches`, each source runs its own branch of one joint model, so views may differ in shape. With
 `data.local`, each node reads its own files.
 """
 

@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 
 Arrays = dict[str, np.ndarray[Any, Any]]
-"""Numpy arrays by name."""
 
 
 @dataclass(frozen=True)

@@ -18,9 +18,6 @@ marks an optional value:
 `add` is an update, and `n` its number of examples. `like` is the model that the aggregating server sent out, which the
 update must match. `without` lists, with commas, the blocks (top-level submodules) of the model that the updates lack.
 `m` and `v` are the optimiser's moments, and `byzantine` is the number of hostile updates to tolerate.
-
-The command is RunOp(op, refs, tag, numbers, into). `refs` are the op's inputs, each a Blob (stored bytes) or a Handle
-(the name of a value in memory). `numbers` are its scalar params, and `into` names the handles that receive its outputs.
 """
 
 from __future__ import annotations

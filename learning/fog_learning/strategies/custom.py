@@ -43,9 +43,8 @@ class UntrainedNames(frozenset[str]):
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Run the job's strategy on the inputs `weights`, `mean`, `state` and the individual updates add0, add1 ….
 
-    The server requests this computation by name in each round. It returns outputs and no metrics. The outputs are the
-    new `state` and the new `weights`, which carry the next round's config and extras. The param `slots` is the number
-    of nodes with data.
+    The outputs are the new `state` and the new `weights`, which carry the next round's config and extras. The param
+    `slots` is the number of nodes with data.
 
     A user's strategy runs in a separate process, so it works on copies, and that process has already checked the types.
     Raise OpError if what it returns does not fit the model.

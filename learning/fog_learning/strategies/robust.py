@@ -131,8 +131,6 @@ def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Merge the updates add0, add1 … into one model by the job's aggregation rule.
 
-    Returns outputs and metrics.
-
     The param `updates` is the number of updates, and n0, n1 … are their numbers of examples. They were trained from the
     model in the input `like`, and those whose tensors do not match it are left out. The param `without` names the
     model's top-level submodules that are not aggregated.

@@ -92,8 +92,6 @@ OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "a
 def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Move the input `weights` towards `mean` by one step of the optimiser that the param `kind` names.
 
-    Returns outputs (`weights`, `m`, `v`) and no metrics.
-
     The inputs `m` and `v` hold the optimiser's moments for each tensor. They are updated in place, and are absent
     before the first round. If a round leaves out layers of the model, only those in `mean` take a step, and the input
     `own` supplies the old values that `weights` lacks.

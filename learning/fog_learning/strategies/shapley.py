@@ -85,9 +85,8 @@ class _EvaluatingBackend(OpRunner, Protocol):
 def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Report the value of each update whose tensors match the model, as the metrics value0, value1 ….
 
-    Returns no outputs, only metrics. Its inputs are the updates add0, add1 … and the model `like` from which they were
-    trained. Its params are their example counts n0, n1 …, `round`, and those of `combine`, the op that aggregates
-    updates.
+    Its inputs are the updates add0, add1 … and the model `like` from which they were trained. Its params are their
+    example counts n0, n1 …, `round`, and those of `combine`, the op that aggregates updates.
 
     A set of updates is worth the score of the model that the job's aggregation rule makes of them, and the empty set is
     worth the score of `like`. If any value is not finite, none is reported.

@@ -17,10 +17,7 @@ from fog_learning.core.op import Arguments
 
 
 def vet(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Raise OpError unless the update in the input `add` matches the model in the input `like`.
-
-    The op has neither outputs nor metrics.
-    """
+    """Raise OpError unless the update in the input `add` matches the model in the input `like`."""
     require_matching_tensors(inputs["add"], inputs["like"], params)
     return {}, {}
 

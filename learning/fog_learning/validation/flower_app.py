@@ -1,8 +1,7 @@
 """Maps the server side of an app for the federated learning framework Flower onto a foglearn job (ADR 80).
 
 The job runs the app's client without Flower's server. It adopts the app's strategy if that is one of Flower's built-in
-ones, is refused if it would lose the app's privacy protection, and warns about everything else that is ignored. A job's
-keys are the settings in its YAML file.
+ones, is refused if it would lose the app's privacy protection, and warns about everything else that is ignored.
 """
 
 from __future__ import annotations

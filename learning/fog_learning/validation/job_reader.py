@@ -3,7 +3,6 @@
     load_job("examples/digits.yaml")            # ConfigError: file, line, key, found value, allowed values
     job_from(request.spec, "job digits-7")      # the same for a job from a message
 
-The checks come from `fog_learning.features.table`, in which a feature is a capability such as compression or privacy.
 Facts that only a node knows (its data, its free memory) are checked on that node, before the first training step. This
 module does not import torch.
 """
@@ -37,7 +36,6 @@ def load_job(path: str | Path, fit: bool = False) -> JobFile:
     """Read and validate a job file.
 
     Args:
-        path: The job file.
         fit: Also refuse a job that could never start, given what is known of its data set and the limits of nodes.
 
     Raises:

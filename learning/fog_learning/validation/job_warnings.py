@@ -1,7 +1,6 @@
 """Collects the warnings about a valid job file: keys without effect, and settings that may harm the model.
 
 Most of them come from the job's learning method and from the features (capabilities such as compression or privacy).
-The method's plan is the job's parsed `method` section, and `method.idle` lists the keys that it does not use.
 """
 
 from __future__ import annotations

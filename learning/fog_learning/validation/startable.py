@@ -2,8 +2,6 @@
 
 These checks are for a job that is about to be submitted. A job that is already stored must stay readable, so the reader
 of job files makes none of them.
-
-The plan is the job's parsed `method` section, and a block is a top-level layer of the model.
 """
 
 from __future__ import annotations

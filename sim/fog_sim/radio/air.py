@@ -27,7 +27,7 @@ class AirSender(Protocol):
 
 
 class AirUplink:
-    """The cell's analogue uplink, with a `log` of all transmissions. `kernel` is the simulator's event queue."""
+    """The cell's analogue uplink, with a `log` of all transmissions."""
 
     def __init__(self, cell: Cell, kernel: Kernel, nodes: Mapping[str, AirSender]) -> None:
         self.channel = AirChannel(cell.model, cell.seed)

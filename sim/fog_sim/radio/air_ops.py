@@ -1,8 +1,7 @@
 """Simulates over-the-air aggregation, in which nodes send analogue signals at once and the channel adds them up.
 
-It wraps a job's backend, which runs the ops, so the learning algorithm needs no change. A node, identified by its slot
-number, does not send its update as a message. The update stays here as the node's signal, and the node sends a small
-report instead. Three kinds of ops behave differently from the backend's:
+It wraps a job's backend, which runs the ops, so the learning algorithm needs no change. The update stays here as the
+node's signal, and the node sends a small report instead. Three kinds of ops behave differently from the backend's:
 
 - The op that produces an update, usually `train`, runs as usual. Its difference from the round's model is kept as the
   signal, and its output `weights` is replaced by the report.

@@ -1,6 +1,6 @@
 """The interface between a simulated base station and its link mode, the policy for which nodes may send in a round.
 
-What a node sends is its model update. The suffixes are units: `_s` seconds, `_j` joules, `_w` watts and `_m` metres.
+The suffixes are units: `_s` seconds, `_j` joules, `_w` watts and `_m` metres.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ class Grant(Struct, frozen=True, kw_only=True):
     power_w: float
     bytes: int
     bytes_s: float
-    """The rate in bytes per second."""
     error_probability: float = field(default=0.0, name="error")
     """The probability that the update is corrupted in transit."""
     garbled: bool = False

@@ -1,9 +1,8 @@
 """Computes the four metrics of learning over a wireless link: loss, convergence time, energy and reliability.
 
 They follow section III of Chen et al. 2021, "Distributed learning in wireless networks: recent progress and future
-challenges". The input is the simulated base station's log of grants. A grant is one node's permission to send its
-update in a round, and names the node by its slot number. With over-the-air aggregation (`air`), all granted nodes send
-at once as analogue signals that add up.
+challenges". The input is the simulated base station's log of grants. With over-the-air aggregation (`air`), all granted
+nodes send at once as analogue signals that add up.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class BlockEstimates(Struct, frozen=True):
 
 
 class BlockScheduler:
-    """Assigns resource blocks to nodes by the configured rule. The simulated cell calls `grants` in each round."""
+    """Assigns resource blocks to nodes by the configured rule."""
 
     def __init__(self, model: CellModel, seed: int) -> None:
         assert model.scheduler is not None

@@ -1,4 +1,4 @@
-"""Pools that execute the runs of an experiment in parallel. A run is a picklable function call, such as a simulation.
+"""Pools that execute the runs of an experiment in parallel.
 
 The processes of `RunPool` are spawned, because torch does not survive a fork. They exit with their parent.
 """

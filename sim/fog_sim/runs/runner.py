@@ -1,7 +1,6 @@
 """Executes the independent runs of experiments, each at most once, and reuses stored results.
 
-A run is a deterministic function call, such as one simulation, given as a `functools.partial`. Every result is encoded
-and decoded, so an experiment sees the same values wherever and whenever the run took place.
+Every result is encoded and decoded, so an experiment sees the same values wherever and whenever the run took place.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Caches the results of experiments' runs on disk, one MessagePack file each, so that an experiment can resume.
 
-A run is a deterministic function call, such as one simulation, and `call` is a string that identifies its function and
-arguments. A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions
-of the numerical libraries, and the data files. A result from different settings, code or data is therefore never found.
+A file's name is a digest of everything that its result depends on: the call, foglearn's source, the versions of the
+numerical libraries, and the data files. A result from different settings, code or data is therefore never found.
 """
 
 from __future__ import annotations

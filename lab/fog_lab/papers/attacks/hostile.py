@@ -143,7 +143,6 @@ class HostileBackend(TorchBackend):
 def run(
     settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `rules`."""
     fleet = fleet or HostileFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(

@@ -197,7 +197,6 @@ def _train_split_model(observer: CuriousObserver, seed: int) -> tuple[Any, Any]:
 
 
 def run(settings: ExperimentSettings, observer: CuriousObserver | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `observer`."""
     require_opacus()
     if observer is None:
         observer = CuriousObserver(matching_steps=400, decoder_steps=300) if settings.quick else CuriousObserver()

@@ -50,9 +50,9 @@ HEAD: Final = "head"
 class SecureSum:
     """An aggregating head and its members.
 
-    Each party is a task with a name. A member's name is its slot, which is its index in `updates`. `updates` holds each
-    slot's (weights, examples), trained from the weights `template`. `buffers` names the tensors that are not trained.
-    The nodes' secrets are derived from `seed`, unless the caller replaces them in `secrets`.
+    A member's name is its slot, which is its index in `updates`. `updates` holds each slot's (weights, examples),
+    trained from the weights `template`. `buffers` names the tensors that are not trained. The nodes' secrets are
+    derived from `seed`, unless the caller replaces them in `secrets`.
     """
 
     def __init__(
@@ -136,11 +136,7 @@ class SecureSum:
         return other_commands
 
     def _compute(self, task: str, run: RunOpWithArgument) -> OpCompleted | OpFailed:
-        """Run the op that a command asks for, and return the event that reports its result.
-
-        `run.numbers` are the op's parameters, and `run.argument` is the message that it works on. Outputs named in
-        `run.into` are stored under the handles given there, and the others under new ones.
-        """
+        """Run the op that a command asks for, and return the event that reports its result."""
         inputs = {name: self.values.get(ref) for name, ref in run.refs.items()}
         try:
             outputs, _ = self.run_op(

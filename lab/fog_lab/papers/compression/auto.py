@@ -82,7 +82,6 @@ def run(
     target: float = 0.95,
     fleets: Mapping[str, Sequence[LinkModel]] = FLEETS,
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`, `target` and `fleets`."""
     setup = setup or CompressionSetup(rounds=80)
     seeds = settings.seed_range(full=3, quick=1)
     single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]  # the codecs among which `auto` chooses

@@ -115,8 +115,7 @@ def run(
 ) -> ExperimentOutcome:
     """Run each codec once to its target accuracy and once for all rounds.
 
-    `fleet` is the setup that all runs start from: the data, model, number of nodes and training parameters. The
-    full-length runs use only the first seed, unless `--seeds` is given.
+    The full-length runs use only the first seed, unless `--seeds` is given.
     """
     if settings.quick:
         comparisons = [

@@ -63,7 +63,6 @@ RunsByCase = Mapping[tuple[str, str], Sequence[DistillationResult]]
 
 
 def run(settings: ExperimentSettings, setup: DistillationSetup | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`."""
     if setup is None:
         # `every` is the number of rounds between evaluations.
         setup = DistillationSetup(rounds=8, every=4, test_rows=1000) if settings.quick else DistillationSetup()

@@ -1,7 +1,6 @@
 """Simulates one run of the experiment that compares federated distillation with federated averaging.
 
-A server and its trainers form a star, and the run records accuracy and bytes after each round. Some distillation
-methods also use public rows, which are unlabelled examples that every node has.
+A server and its trainers form a star, and the run records accuracy and bytes after each round.
 """
 
 from __future__ import annotations

@@ -30,7 +30,6 @@ QUICK_STEPS, STEPS = 120, 600
 def run(
     settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] | None = None
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup` and `batches`."""
     batch_sizes = batches or (QUICK_BATCHES if settings.quick else BATCHES)
     seeds = settings.seed_range(full=3, quick=1)
     steps = QUICK_STEPS if settings.quick else STEPS

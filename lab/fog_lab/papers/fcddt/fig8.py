@@ -1,9 +1,8 @@
 """Reproduces Fig. 8 of Qian and Barzegaran 2021, "A Decomposed Deep Training Solution for Fog Computing Platforms":
 accuracy by straggler rate and batch size.
 
-The paper's method, FCDDT, is split learning: the nodes run the first layers, and the cloud the rest. The straggler rate
-is the fraction of the nodes that the cloud does not wait for in a step. The number of nodes is p = 20, because the
-paper's "even with four FNs" (fog nodes) fits 20 nodes at a straggler rate of 0.8.
+The number of nodes is p = 20, because the paper's "even with four FNs" (fog nodes) fits 20 nodes at a straggler rate of
+0.8.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ def run(
     batches: tuple[int, ...] = BATCHES,
     rates: tuple[float, ...] | None = None,
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`, `batches` and `rates`."""
     straggler_rates = rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES)
     seeds = settings.seed_range(full=3, quick=1)
     base = setup or TrainingSetup(

@@ -30,7 +30,6 @@ MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64
 STEPS: Final = 300
 QUICK_STEPS: Final = 150
 CURVE_POINTS: Final = 6
-"""The number of points on an accuracy curve."""
 COLUMNS: Final[tuple[Column, ...]] = ("CC", "FL", "FCDDT")
 """The training methods, each of which is a column of the table."""
 
@@ -41,7 +40,6 @@ def run(
     steps: int | None = None,
     models: tuple[str, ...] = ("MLP", "CNN"),
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `data`, `steps` and `models`."""
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
     seeds = settings.seed_range(full=5)
     row_count = count_training_rows(data, settings)

@@ -31,7 +31,6 @@ STEPS, QUICK_STEPS = 1000, 200
 
 
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `steps`."""
     dataset_name = find_cifar(settings)
     image_count = count_training_rows(dataset_name, settings)
     seeds = settings.seed_range(full=3)

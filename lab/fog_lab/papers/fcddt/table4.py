@@ -5,9 +5,8 @@ The paper finds that its split learning (FCDDT) costs less than federated learni
 centralised training in the cloud (CC). This module also finds the batch sizes B, hidden widths h and values of
 `sync_every` (the steps between two averagings of the FNs' layers) for which that order holds.
 
-The network is modelled in `mixed_traffic.py`: each FN has an access link to one switch, which has a trunk link to the
-cloud. Results are means over hyperperiods, the time after which the traffic's schedule repeats. The base load is the
-bandwidth that the critical traffic uses alone.
+Results are means over hyperperiods, the time after which the traffic's schedule repeats. The base load is the bandwidth
+that the critical traffic uses alone.
 """
 
 from __future__ import annotations

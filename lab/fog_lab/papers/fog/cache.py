@@ -17,7 +17,6 @@ from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, 
 
 NON_IID_PARTITION: Final = {"kind": "shards", "shards_per_node": 2}
 SHARED_FRACTIONS: Final = (0.01, 0.05)
-"""The fractions of each node's rows that are shared."""
 EVALUATE_EVERY: Final = 5
 """The rounds between two evaluations. A reported accuracy is the mean of the last three."""
 
@@ -49,7 +48,6 @@ class CacheCase(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, case: CacheCase | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `case`."""
     case = case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase())
     seeds = settings.seed_range(full=1, quick=1)
     arms: dict[str, tuple[dict[str, Any], float]] = {"nothing is shared": (NON_IID_PARTITION, 0.0)}
@@ -127,7 +125,7 @@ def _simulate(case: CacheCase, partition: dict[str, Any], shared_fraction: float
 
 
 def _accuracy(run: FixedFleetResult, round_number: int) -> float:
-    """Return the mean of the last three evaluations up to this round. `numbers` holds the metrics of a round."""
+    """Return the mean of the last three evaluations up to this round."""
     accuracies = [
         record.numbers["accuracy"]
         for record in run.history

@@ -40,11 +40,7 @@ ACCURACY_TOLERANCE: Final = 0.005
 
 
 class ErrorMeasuringBackend(ExactBackend):
-    """Compares each model that the root evaluates with the mean of that round's updates in float64.
-
-    It sees both because it runs the ops of all tasks, which are the server, heads and trainers. Its base class is a
-    torch backend that all simulated nodes share.
-    """
+    """Compares each model that the root evaluates with the mean of that round's updates in float64."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

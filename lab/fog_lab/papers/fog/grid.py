@@ -1,8 +1,7 @@
 """The grid of configurations on which an experiment compares fog learning with federated learning.
 
-In fog learning (Hosseinalipour et al. 2020), each cluster of devices averages its models by consensus and passes the
-result to its edge node. Federated learning is a star. The grid, the savings to reach (PAPER_SAVINGS) and the target
-accuracy were all fixed before the first run. There are three wirings, in which ==== is a link within a site:
+The grid, the savings to reach (PAPER_SAVINGS) and the target accuracy were all fixed before the first run. There are
+three wirings, in which ==== is a link within a site:
 
 star:              device ---- cloud
 edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud
@@ -29,8 +28,7 @@ GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
 PAPER_SAVINGS: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
 """The fractions that fog learning saves in the paper.
 
-We apply the first to all bytes except those between two devices, and the second to the devices' energy. That energy
-includes what a radio spends on waking up, and on staying awake after a transfer.
+We apply the first to all bytes except those between two devices, and the second to the devices' energy.
 """
 
 
@@ -125,10 +123,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     test_limit: int = 5000
 
     def spec(self, schedule: ClusterSchedule, rounds: int, seed: int) -> dict[str, Any]:
-        """Return the content of the job file.
-
-        In its device-to-device (`d2d`) consensus, one sampled member sends the result up, and one relays the new model.
-        """
+        """Return the content of the job file."""
         star = {"name": "fedavg", "local_steps": self.local_steps * schedule.period}
         fog = {
             "name": "fog",

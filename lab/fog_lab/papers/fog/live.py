@@ -1,8 +1,7 @@
 """The part of the experiment `fog-vs-fl` that runs on real processes, to check the simulated savings in traffic.
 
 It runs federated averaging (a star) and fog learning (a tree whose clusters average by device-to-device, or `d2d`,
-consensus; Hosseinalipour et al. 2020) on this machine. Each site (a local network with one cluster) has its own MQTT
-broker, which is bridged to the cloud's.
+consensus; Hosseinalipour et al. 2020) on this machine.
 """
 
 from __future__ import annotations

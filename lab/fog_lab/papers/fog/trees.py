@@ -39,7 +39,7 @@ CLOUD: Final = NodeProfile("cloud-1", NodeFacts(tier="cloud", site="cloud", rtt_
 
 
 def _tree_costs(node_profiles: Sequence[NodeProfile], roster: Sequence[str], hidden: int) -> TreeCosts:
-    """Return the cost model for training an MLP on these nodes. `roster` names those that have training data."""
+    """Return the cost model for training an MLP on these nodes."""
     job = job_from(
         {
             "name": "trees",

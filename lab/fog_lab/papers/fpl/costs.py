@@ -1,9 +1,6 @@
 """Computes the parameters, bytes, time and energy of the methods (arms) that a paper compares.
 
-The paper is "Flexible Parallel Learning in Edge Scenarios" (Malandrino and Chiasserini 2021), in which five sources
-(nodes with data) train together. In a joint arm, such as split learning (SL), they send activations to one shared
-model. In an averaged arm they average the weights of some `layers`. The centralised arm uploads the images. Some costs
-follow from formulas, and the others come from simulating epochs in an LTE cell.
+Some costs follow from formulas, and the others come from simulating epochs in an LTE cell.
 """
 
 from __future__ import annotations

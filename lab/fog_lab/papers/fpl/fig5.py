@@ -12,7 +12,6 @@ from fog_lab.papers.fpl.runs import JOINT_ARMS, loss_lines, new_outcome, train_a
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`, which has the data, the model and the training parameters."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     epochs = {arm: results.values_by_seed(arm, lambda curve: float(curve.epochs)) for arm in ARMS}

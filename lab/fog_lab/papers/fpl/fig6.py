@@ -54,11 +54,9 @@ NETWORK_NOTE: Final = (
     "Only sizes matter for these costs, so the simulation runs each computation once and reuses its result. "
     "Evaluations are left out."
 )
-"""The report's description of the simulated network."""
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)
@@ -72,11 +70,7 @@ def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> E
 
 
 def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> None:
-    """Add the accuracies, and the verdicts on their order.
-
-    A curve's `ratings` are its evaluations by epoch, and `best` is the one with the lowest loss. In each, `together` is
-    the accuracy of the joint or ensemble prediction, and `alone` that of each source.
-    """
+    """Add the accuracies, and the verdicts on their order."""
     joint_accuracies = {
         arm: results.values_by_seed(arm, lambda curve: curve.best.together) for arm in (*JOINT_ARMS, "SL")
     }
@@ -181,11 +175,7 @@ def _format_width(setup: FiveSourceSetup) -> str:
 
 
 def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSettings, results: FiveSourceRuns) -> None:
-    """Add the simulated training time and traffic, and the verdicts on their order.
-
-    A simulated cost has a one-off part (`start`) and a part per `epoch`. `computing_s` is the time that the same work
-    would take if the network had no limits.
-    """
+    """Add the simulated training time and traffic, and the verdicts on their order."""
     setup = results.setup
     rows = []
     seconds: dict[str, list[float]] = {}

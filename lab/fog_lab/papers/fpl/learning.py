@@ -5,8 +5,7 @@ view). An arm is one of the compared methods. In FPL each source runs the first 
 layer J merges their features before layer F1 or F2. SL is split learning, gFL is federated averaging of the named
 layers only, and "transfer images" is centralised training.
 
-No message is sent. The real ops of each job run one after another in one process. The arguments are the op, the calling
-task (here none, ""), the inputs and the scalar params. Each op returns its outputs and its metrics.
+No message is sent. The real ops of each job run one after another in one process.
 """
 
 from __future__ import annotations
@@ -62,7 +61,6 @@ class FiveSourceSetup(Struct, frozen=True, kw_only=True):
     batch: int = 32
     lr: float = 0.001
     epochs: int = 30
-    """Largest number of epochs."""
     patience: int = 3
     """Epochs without a lower validation loss after which training stops."""
 

@@ -2,8 +2,7 @@
 
 In FPL (Malandrino and Chiasserini 2021, section II), several sources see the same examples, and a junction layer merges
 their features. The claim is about the weights of that layer. Here one source, identified by its number (slot), turns to
-noise halfway through training. Each arm (compared variant) in JOINT_ARMS is FPL with the junction at another
-depth.
+noise halfway through training.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ class SourceContribution(Struct, frozen=True):
 def run(
     settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup` and `phase_epochs`."""
     setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
     phase_epochs = phase_epochs or (QUICK_EPOCHS_PER_PHASE if settings.quick else EPOCHS_PER_PHASE)
     seeds = settings.seed_range(full=5, quick=1)

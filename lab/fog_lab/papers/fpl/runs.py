@@ -1,7 +1,6 @@
 """The runs behind Figs. 5 and 6 and Table I of the flexible parallel learning (FPL) paper.
 
-In the paper (Malandrino and Chiasserini 2021), five sources see the same images, each through its own distortion (its
-view), and several methods (arms) are compared. Experiments that are run together share these runs.
+Experiments that are run together share these runs.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class FiveSourceRuns(Struct, frozen=True):
 
 
 def train_all_arms(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> FiveSourceRuns:
-    """Train every method once per seed. Tests override `setup`."""
+    """Train every method once per seed."""
     setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
     seeds = tuple(settings.seed_range(full=10, quick=1))
     return FiveSourceRuns(

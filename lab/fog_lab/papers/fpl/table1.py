@@ -1,8 +1,6 @@
 """Reproduces Table I of the flexible parallel learning (FPL) paper: the energy and carbon of a training.
 
-The paper (Malandrino and Chiasserini 2021) compares several methods (arms) on five data sources. In FPL a junction
-layer J merges the sources' features before the fully connected layer F1 or F2. SL is split learning, gFL is federated
-averaging of the named layers only (C2 is a convolution), and "transfer images" is centralised training.
+The paper (Malandrino and Chiasserini 2021) compares several methods (arms) on five data sources.
 """
 
 from __future__ import annotations
@@ -30,7 +28,6 @@ GRAMS_PER_KWH: Final = 243.0
 
 
 def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setup`."""
     results = train_all_arms(settings, setup)
     outcome = new_outcome(results)
     outcome.simulated.append(NETWORK_NOTE)

@@ -46,7 +46,7 @@ COLUMNS: Final = (
 
 
 def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> ExperimentOutcome:
-    """Run the experiment. Tests override `setups`.
+    """Run the experiment.
 
     The pass criteria apply to the first setup, whose `most_lost` is the largest accepted loss of accuracy.
     """
@@ -113,7 +113,7 @@ def _bytes_with_envelope(metrics: ExitMetrics) -> float:
 
 
 def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[float]) -> list[TableRow]:
-    """Return the report's rows for one data set. A run's `figures` are its metrics by exit option and payload."""
+    """Return the report's rows for one data set."""
 
     def row(name: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
         return mean_row(f"{data}, {name}", column, values, unit)

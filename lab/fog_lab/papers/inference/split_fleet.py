@@ -1,7 +1,6 @@
 """The live testbed of the experiment `split-inference`, which runs real agents on this computer.
 
-The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. Here
-each agent is slowed to its node's modelled speed by its setting `duty`, the fraction of the time in which it may
+Here each agent is slowed to its node's modelled speed by its setting `duty`, the fraction of the time in which it may
 compute. A TCP proxy in front of the broker imposes each link's latency and bandwidth. Requests go over HTTP, in the
 Open Inference Protocol with binary tensors.
 """
@@ -56,10 +55,7 @@ HEADER_LENGTH_FIELD: Final = "Inference-Header-Content-Length"
 
 
 class LiveTestbed:
-    """Implements `Testbed` with real processes.
-
-    Each ServingOption (a choice of where to cut the model and where to run the rest) becomes one serving job.
-    """
+    """Implements `Testbed` with real processes."""
 
     def __init__(self, client: Client, links: Sequence[ProxyLink], model: str) -> None:
         """`links` are the proxy links of the two devices."""

@@ -99,7 +99,6 @@ class AutoComparison(Struct, frozen=True):
 
 
 def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `grid`."""
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
     outcome = ExperimentOutcome(setting=asdict(grid), assumptions=_assumptions())
     outcome.simulated = [
@@ -136,8 +135,7 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Experime
 def serving_options(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServingOption]:
     """Return the options to compare: the whole model on one node, each cut point with each helper, and `auto`.
 
-    The cut NONE keeps all blocks on the device, and INPUT sends the image to the helper. `auto` runs on both the
-    ordinary device and the private one, which may not send its images.
+    `auto` runs on both the ordinary device and the private one, which may not send its images.
     """
     unsplit = [ServingOption(NONE), ServingOption(INPUT, EDGE), ServingOption(INPUT, CLOUD)]
     # The exported model's `borders` are its cut points, one after each block.

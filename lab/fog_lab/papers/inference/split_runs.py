@@ -1,10 +1,6 @@
 """The measurements of the experiment `split-inference`, which send requests to serving jobs on a testbed.
 
-Each job cuts a model between two blocks (groups of layers), so that a device runs the first blocks and another node
-runs the rest. A serving option either fixes the cut point or, with `auto`, leaves it to the coordinator. A route is the
-text that says which blocks run on which node. Each answer is compared with that of the unsplit model.
-
-The testbed is a set of simulated or real nodes. A link is the named kind of the device's network connection.
+A route is the text that says which blocks run on which node. Each answer is compared with that of the unsplit model.
 """
 
 from __future__ import annotations

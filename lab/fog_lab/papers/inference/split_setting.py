@@ -1,7 +1,6 @@
 """The nodes, links, models and serving options of the experiment `split-inference`, and its testbed interface.
 
-The experiment follows Neurosurgeon (Kang et al. 2017). It cuts a model between two blocks (groups of layers), so that a
-device runs the first blocks and sends their activations to a node that runs the rest.
+The experiment follows Neurosurgeon (Kang et al. 2017).
 """
 
 from __future__ import annotations
@@ -33,7 +32,6 @@ PRIVATE_DEVICE = "private-device"
 EDGE = "edge-1"
 CLOUD = "cloud-1"
 TIER_OF: Final = {DEVICE: "thing", PRIVATE_DEVICE: "thing", EDGE: "edge", CLOUD: "cloud"}
-"""Each node's class of hardware."""
 NODE_MODELS: Final = {
     "thing": NodeModel(flops=4e9, board="pi4"),
     "edge": NodeModel(flops=20e9, board="pi5"),

@@ -1,8 +1,7 @@
 """The simulated testbed of the experiment `split-inference`.
 
-The experiment cuts a model in two, so that a device runs the first layers and an edge or cloud node runs the rest. The
-testbed submits one serving job for each ServingOption (a choice of where to cut), sends it images in virtual time, and
-counts bytes and energy.
+The testbed submits one serving job for each ServingOption (a choice of where to cut), sends it images in virtual time,
+and counts bytes and energy.
 """
 
 from __future__ import annotations

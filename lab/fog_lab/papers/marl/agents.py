@@ -34,7 +34,7 @@ RANDOM_FLIGHT = "random flight"
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `team`, the parameters of the training.
+    """Run the experiment.
 
     Its `agents` is the largest team size, and its `updates` the number of optimiser steps in each round.
     """

@@ -126,7 +126,6 @@ class InitialisationStudy(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, study: InitialisationStudy | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `study`."""
     study = study or (InitialisationStudy(layouts=6, unseen=2, step=0.3) if settings.quick else InitialisationStudy())
     seeds = settings.seed_range(full=6, quick=1)
     updates = [index * study.updates for index in range(study.rounds)]

@@ -1,11 +1,7 @@
 """The experiment `marl-uav`, in which three drones (UAVs) learn where to fly to serve ground users' requests.
 
 They are trained once with each `mix`, the way in which multi-agent reinforcement learning combines the agents. The
-results are compared with those that the survey of Chen et al. 2021 reports for two mixes. Value decomposition (VDN,
-Sunehag et al. 2018) trains the sum of the agents' Q-values, and QMIX (Rashid et al. 2018) a learned monotonic mix.
-
-A result's `served` is the fraction of requests served, and `returned` is the mean return of an episode. Its `curve` has
-(optimiser updates so far, served fraction) for each round.
+results are compared with those that the survey of Chen et al. 2021 reports for two mixes.
 """
 
 from __future__ import annotations
@@ -63,7 +59,7 @@ _Runs = Mapping[str, Sequence[TeamResult]]
 
 
 def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
-    """Run the experiment. `team` holds the number of drones and their training settings, and tests override it.
+    """Run the experiment.
 
     Of the mixes, those with independent agents differ in what each learns from: the requests that it would serve alone
     (INDIVIDUAL_REWARD), its part of the joint reward (SPLIT_REWARD), or all of that reward (TEAM_REWARD).

@@ -1,9 +1,7 @@
 """Reproduces Fig. 5 of network-aware learning (Tu et al. 2020): costs and accuracy by the number of nodes.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. The unit cost is the total cost per point. Setting "B" is the paper's optimal plan, with
-known costs and no capacity limits. In the paper's notation, c_ij(t) is the cost of sending a point from node i to node
-j, n is the number of nodes, and U(a, b) is a uniform distribution.
+Setting "B" is the paper's optimal plan, with known costs and no capacity limits. In the paper's notation, c_ij(t) is
+the cost of sending a point from node i to node j, n is the number of nodes, and U(a, b) is a uniform distribution.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ def run(
 ) -> ExperimentOutcome:
     """Run the experiment.
 
-    `fleet` has the parameters of the network and its data, and `sizes` the node counts to compare. Tests override both.
+    `fleet` has the parameters of the network and its data, and `sizes` the node counts to compare.
     """
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)

@@ -1,8 +1,7 @@
 """Reproduces Fig. 6 of network-aware learning (Tu et al. 2020): costs and accuracy by the aggregation period.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. The period is the number of intervals between two aggregations of the nodes' models. The
-unit cost is the total cost per point. Setting "B" is the paper's optimal plan, with known costs and no capacity limits.
+The period is the number of intervals between two aggregations of the nodes' models. Setting "B" is the paper's optimal
+plan, with known costs and no capacity limits.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ def run(
     fleet: OffloadingFleet | None = None,
     periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
-    """Run the experiment. `fleet` describes the nodes, their costs and their data. Tests override it and `periods`."""
     fleet = replace(fleet or OffloadingFleet(), process_within_period=True)
     seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)

@@ -1,8 +1,6 @@
 """Reproduces Fig. 7 of network-aware learning (Tu et al. 2020): costs and accuracy by connectivity.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. Connectivity, or density, is the probability that a link between two nodes exists. The unit
-cost is the total cost per point.
+Connectivity, or density, is the probability that a link between two nodes exists.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Reproduces Fig. 8 of network-aware learning (Tu et al. 2020): costs by topology, over LTE and over WiFi.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. All costs are in milliseconds, and the unit cost is their total per point. In the paper's
-notation, c_i is the cost of processing a point on node i, c_ij that of sending it to node j, and f that of discarding
-it (`error_cost`).
+All costs are in milliseconds, and the unit cost is their total per point. In the paper's notation, c_i is the cost of
+processing a point on node i, c_ij that of sending it to node j, and f that of discarding it (`error_cost`).
 """
 
 from __future__ import annotations
@@ -41,7 +39,6 @@ DISCARD_COST_FACTOR: Final = 1.4
 
 
 def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. `fleet` holds the number of nodes and intervals and the data set, and tests override it."""
     fleet = fleet or OffloadingFleet(nodes=30)
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
     processing_ms = _processing_ms(fleet.data)

@@ -1,8 +1,6 @@
 """Trains a model according to an offloading plan, for the experiments on network-aware learning (Tu et al. 2020).
 
-In each time interval, rows (training examples, the paper's points) arrive at the nodes. The plan says how many of them
-each node processes, sends to a neighbour or discards. Training uses the real method's ops. They run one after another
-in one process, with exactly the plan's row counts.
+Training uses the real method's ops. They run one after another in one process, with exactly the plan's row counts.
 """
 
 from __future__ import annotations
@@ -64,7 +62,7 @@ class PlannedTraining:
         """Return for each slot the rows that it keeps and those that it receives, as inputs of `train_interval`.
 
         Kept rows are indices into the slot's data. Received rows are unscaled values, with the `shift` and `divide`
-        that normalise them. `Weights` serves here as a plain dict of tensors.
+        that normalise them.
         """
         local_rows = []
         slot_rows = []

@@ -1,8 +1,7 @@
 """Functions that the experiments on network-aware learning (Tu et al. 2020) share.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. The functions measure and report the plans' costs over many seeds, and the resulting
-accuracies over a few. The unit cost is the total cost per point.
+The functions measure and report the plans' costs over many seeds, and the resulting accuracies over a few. The unit
+cost is the total cost per point.
 
 The reports use the paper's symbols. c_i is the cost of processing a point on node i, c_ij that of sending it to node j,
 and f that of discarding it. D is the data set, and D_i(t) the points that arrive at node i in interval t. There are n

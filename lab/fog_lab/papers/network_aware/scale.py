@@ -1,9 +1,7 @@
 """Measures how the time and memory of planning grow in network-aware learning (Tu et al. 2020).
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. Our min-cost flow solver is compared with the general solvers HiGHS and Clarabel, by the
-number of nodes and of intervals. The error cost, which prices the accuracy that is lost, is either linear in the
-discarded points or convex (`sqrt`) in the processed ones.
+Our min-cost flow solver is compared with the general solvers HiGHS and Clarabel, by the number of nodes and of
+intervals.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reproduces Table II of network-aware learning (Tu et al. 2020): accuracy beside centralised and federated learning.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. The three compared methods, called arms, differ in their plans. Federated learning uses the
-paper's setting "A", in which nothing moves. Network-aware learning uses "B", the cheapest plan for known costs.
+The three compared methods, called arms, differ in their plans. Federated learning uses the paper's setting "A", in
+which nothing moves. Network-aware learning uses "B", the cheapest plan for known costs.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ PAPER: Final = {
     "MLP": {"centralised": 0.9258, "federated": 0.9033, "network-aware": 0.9034},
     "CNN": {"centralised": 0.9839, "federated": 0.9681, "network-aware": 0.9649},
 }
-"""The paper's accuracy for each model and arm."""
 PASSES = 5
 QUICK_PASSES = 2
 
@@ -33,7 +31,6 @@ QUICK_PASSES = 2
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` (the nodes' setup), `models` and `passes`."""
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)

@@ -1,8 +1,7 @@
 """Reproduces Table III of network-aware learning (Tu et al. 2020): what moving data between nodes saves.
 
-In each time interval, points (training examples) arrive at the nodes. A plan says which of them a node processes, sends
-to a neighbour or discards. The paper compares four settings. In A nothing moves, B plans with known costs, C with costs
-estimated from the past, and D adds capacity limits to C. The unit cost is the total cost per point.
+The paper compares four settings. In A nothing moves, B plans with known costs, C with costs estimated from the past,
+and D adds capacity limits to C.
 
 In the paper's symbols, f (`error_cost`) is the cost of discarding a point, and c_i(t) that of processing one on node i.
 C_i and C_ij are the capacities of a node and a link, and "max D" is the largest number of arrivals.
@@ -42,7 +41,6 @@ PAPER: Final[dict[Setting, tuple[float, float]]] = {
     "C": (0.8924, 0.23),
     "D": (0.8210, 0.24),
 }
-"""The paper's accuracy and unit cost for each setting."""
 PAPER_ORDER_BY_COST: Final[tuple[Setting, ...]] = ("C", "D", "B", "A")
 """The settings from the cheapest to the most expensive."""
 PAPER_ORDER_BY_ACCURACY: Final[tuple[Setting, ...]] = ("B", "C", "A", "D")
@@ -55,7 +53,6 @@ INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn onc
 def run(
     settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` (the nodes with their costs and capacities) and `models`."""
     fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))

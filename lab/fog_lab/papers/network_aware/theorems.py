@@ -1,9 +1,8 @@
 """Checks Theorems 2 to 6 of network-aware learning (Tu et al. 2020) against simulation and search.
 
-In each time interval, points (training examples) arrive at the nodes, and each is processed there, sent to a neighbour
-or discarded. Theorem 2 gives the arrival rate at which a node's queue has a given mean wait. Theorems 3 and 4 give the
-cheapest choices without capacity limits. Theorem 5 gives the mean saving from sending points, and Theorem 6 the
-expected number of overloaded nodes. Each simulation makes independent draws, and returns their mean and standard error.
+Theorem 2 gives the arrival rate at which a node's queue has a given mean wait. Theorems 3 and 4 give the cheapest
+choices without capacity limits. Theorem 5 gives the mean saving from sending points, and Theorem 6 the expected number
+of overloaded nodes. Each simulation makes independent draws, and returns their mean and standard error.
 """
 
 from __future__ import annotations

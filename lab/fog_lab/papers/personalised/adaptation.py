@@ -84,7 +84,6 @@ def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
 
 
 def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet`, which holds the settings of the nodes, their data and the job."""
     fleet = fleet or NonIidFleet(rounds=10 if settings.quick else 40)
     seeds = settings.seed_range(full=10)
     cases = method_configs(fleet.local_steps)

@@ -50,10 +50,7 @@ class Accuracies(Struct, frozen=True):
 
 
 class StepSizeSweepBackend(TorchBackend):
-    """A backend that repeats each adaptation with every step size, so that one training run serves them all.
-
-    A backend runs a job's ops, which return (tensors, metrics).
-    """
+    """A backend that repeats each adaptation with every step size, so that one training run serves them all."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

@@ -73,10 +73,7 @@ class HarRun(Struct, frozen=True):
     def _run_mocha(
         self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int
     ) -> PersonErrors:
-        """Run MOCHA on the (training rows, test rows) of each person.
-
-        The job calls a person's data a slot, and the last round's metrics (`numbers`) hold each slot's accuracy.
-        """
+        """Run MOCHA on the (training rows, test rows) of each person."""
         spec: dict[str, Any] = {
             "name": "har",
             "method": {"name": "fmtl", "coupling": coupling},

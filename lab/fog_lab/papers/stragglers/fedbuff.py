@@ -1,8 +1,7 @@
 """Compares buffered asynchronous rounds (FedBuff, Nguyen et al. 2022) with synchronous rounds that drop stragglers.
 
-The measure is the simulated time to a target accuracy, on nodes of unequal speed. FedBuff's server updates the
-model whenever `buffer` updates have arrived. A result's `curve` has the (seconds, accuracy) of each evaluation. In the
-report's labels, an evaluation is a "rating", and the server's learning rate is its "server step".
+The measure is the simulated time to a target accuracy, on nodes of unequal speed. FedBuff's server updates the model
+whenever `buffer` updates have arrived.
 """
 
 from __future__ import annotations
@@ -36,7 +35,6 @@ MAX_TIME_RATIOS: Final = {"iid": 0.5, "shards": 1.0}
 MAX_EVALUATIONS: Final = 80
 """The number of evaluations after which a run ends even if it has not reached its target."""
 UNTARGETED_EVALUATIONS: Final = 40
-"""The number of evaluations in a run without a target."""
 SYNC = "synchronous"
 SYNC_DOUBLE_SERVER_LR = "synchronous, server step 2"
 BUFFERED = "buffer 4"
@@ -64,10 +62,6 @@ def run(
     targets: Mapping[str, float] = TARGETS,
     untargeted_evaluations: int = UNTARGETED_EVALUATIONS,
 ) -> ExperimentOutcome:
-    """Run the experiment. `fleet` describes the simulated nodes and what they train.
-
-    Tests override `fleet`, `targets` and `untargeted_evaluations`.
-    """
     fleet = fleet or StragglerFleet()
     seeds = settings.seed_range(full=5, quick=1)
     cases = {

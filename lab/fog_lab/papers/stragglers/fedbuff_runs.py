@@ -1,7 +1,6 @@
 """One run of the experiment `fedbuff`, on buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-Simulated nodes of unequal speed train with one server (a star) until the model reaches a target accuracy. Other
-experiments on slow nodes also use `TimeToAccuracy`.
+Simulated nodes of unequal speed train with one server (a star) until the model reaches a target accuracy.
 """
 
 from __future__ import annotations

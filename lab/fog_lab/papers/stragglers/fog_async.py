@@ -20,7 +20,7 @@ from fog_lab.papers.stragglers.fedbuff_runs import SIMULATION_NOTES, TimeToAccur
 from fog_sim.links import NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
-"""The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
+"""The target accuracy for each partition of the data."""
 SYNC_WAIT_FOR_ALL = "synchronous"
 SYNC_WITH_QUORUM = "synchronous, quorum 0.8"
 BUFFERED = "buffer 2"
@@ -56,10 +56,7 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
     """The number of evaluations after which a run ends even if it has not reached its target."""
 
     def tasks(self) -> list[FixedTask]:
-        """Return the server, the heads and the trainers, each of which runs on its own node.
-
-        A trainer's slot numbers its part of the data, and its tier "thing" makes it a small device.
-        """
+        """Return the server, the heads and the trainers, each of which runs on its own node."""
         heads = [
             FixedTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)
         ]
@@ -103,7 +100,6 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
 def run(
     settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests override `fleet` and `targets`."""
     fleet = fleet or SiteFleet()
     seeds = settings.seed_range(full=3, quick=1)
     cases = {

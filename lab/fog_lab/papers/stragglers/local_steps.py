@@ -27,7 +27,7 @@ from fog_sim.links import PRESETS, WIRED
 FIXED_STEPS: Final = (5, 10, 20, 50, 100, 200, 500)
 LINKS: Final = ("lan", "wifi", "lte")
 TARGETS: Final = {"iid": 0.95, "dirichlet": 0.94, "shards": 0.85}
-"""The target accuracy for each partition of the data. With "shards", a node has only a few of the classes."""
+"""The target accuracy for each partition of the data."""
 MAX_TIME_RATIO: Final = 1.15
 """To pass, `auto` may take at most this many times as long as the best fixed step count."""
 
@@ -66,7 +66,6 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
 def run(
     settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    """Run the experiment. Tests pass other job parameters as `fleet`, and other `targets`."""
     fleet = fleet or LocalStepsFleet()
     seeds = settings.seed_range(full=5, quick=1)
     grid = FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS

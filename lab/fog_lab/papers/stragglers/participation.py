@@ -1,7 +1,7 @@
 """Compares the rules by which federated averaging samples its clients, in rounds, seconds and accuracy.
 
 A job selects its rule with the setting `participation.by`. In each round, four of twenty simulated nodes of unequal
-speed train. The server has the slot -1.
+speed train.
 """
 
 from __future__ import annotations
@@ -85,7 +85,6 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests pass other parameters as `fleet`."""
     fleet = fleet or SampledFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(

@@ -218,7 +218,6 @@ def _findings(study: AirStudy, runs: Runs, by_snr: Sequence[AirCase]) -> list[st
 
 
 def run(settings: ExperimentSettings, study: AirStudy | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `study`."""
     if study is None:
         quick_study = AirStudy(snrs_db=(-20.0, 0.0, 20.0), sizes=(5, 20), cutoffs=(0.0, DEFAULT_CUTOFF))
         study = quick_study if settings.quick else AirStudy()

@@ -51,7 +51,6 @@ MIN_EFFECT: Final = 0.05
 """The smallest change that counts as an effect, as a fraction of the base run's value."""
 MIN_RELIABILITY_EFFECT: Final = 0.01
 FINAL_ROUNDS: Final = 5
-"""Rounds over which the final loss is averaged."""
 
 ObservedEffect = Literal["moves", "flat", "open"]
 RunMetrics = Mapping[str, float]
@@ -221,7 +220,6 @@ def _report_study(outcome: ExperimentOutcome, title: str, runs: Mapping[str, Seq
 
 
 def run(settings: ExperimentSettings, studies: Sequence[FactorStudy] = ()) -> ExperimentOutcome:
-    """Run the experiment. Tests override `studies`."""
     studies = studies or (FactorStudy(), FactorStudy(time_s=3.0, by=2))
     seeds = settings.seed_range(full=10)
     outcome = ExperimentOutcome(

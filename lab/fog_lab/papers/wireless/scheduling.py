@@ -54,7 +54,6 @@ SELECTIONS: Final[dict[str, tuple[str, BlockRule]]] = {
 }
 """For each variant of the second study, the rule that samples nodes and the rule that assigns blocks."""
 FINAL_ROUNDS: Final = 5
-"""Rounds over which a final loss or accuracy is averaged."""
 StudyRuns = Mapping[tuple[str, str], Sequence[RadioReport]]
 """The report of each seed, for each (motion, rule)."""
 
@@ -112,7 +111,6 @@ class CellStudy(Struct, frozen=True, kw_only=True):
 
 
 def run(settings: ExperimentSettings, study: CellStudy | None = None) -> ExperimentOutcome:
-    """Run the experiment. Tests override `study`."""
     study = study or CellStudy()
     seeds = settings.seed_range(full=10, quick=1)
     conditions: dict[str, tuple[float, dict[str, Any]]] = {

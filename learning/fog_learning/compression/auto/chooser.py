@@ -1,8 +1,8 @@
 """Chooses a compression scheme (a codec and its parameter) for each node's link if a job sets `compression.up: auto`.
 
 The schemes are ordered in levels, from no compression (level 0) to the strongest. The server measures the links and the
-training loss, and `CostModel` finds the cheapest "choice", which is a level for each slot. A "call" is the message that
-asks a node to train, and its "answer" is the update. "Up" is from node to server, and "down" the other way.
+training loss, and `CostModel` finds the cheapest "choice", which is a level for each slot. "Up" is from node to server,
+and "down" the other way.
 
 This module does no I/O.
 """
@@ -231,7 +231,6 @@ class SlotState(Struct, array_like=True):
     node: str
     link: LinkEstimator
     rows: int
-    """The number of training examples."""
     watts: tuple[float, float]
     """The power of the idle node, and of one busy core."""
     byte_j: float
@@ -259,7 +258,6 @@ class SchemeChooser(Struct, omit_defaults=True):
     prices: Prices
     """What a second, a joule and a megabyte cost in this job."""
     rounds: int
-    """The total number of rounds of the job."""
     busy_s: float
     """The compute time of a round that is assumed for a node which has not answered yet."""
     down_scheme: Scheme | None = field(default=None, name="down")
@@ -269,7 +267,6 @@ class SchemeChooser(Struct, omit_defaults=True):
     participation: Participation | None = None
     """How many nodes are sampled for each round, or None if all take part."""
     value_count: int = field(default=0, name="values")
-    """The number of values in the model."""
     slots: dict[int, SlotState] = field(default_factory=dict)
     unassigned_slots: list[int] = field(default_factory=list, name="waiting")
     """The slots that still need a level."""

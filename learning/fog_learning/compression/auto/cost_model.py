@@ -1,9 +1,8 @@
 """The search for the cheapest compression scheme (a codec and its parameter) for each node of a federated job.
 
-It serves jobs that set `compression.up: auto` (docs/how-to/compress.md). Stronger compression makes a round cheaper,
-but training needs more rounds. So the cost of a choice is the number of rounds times the price of a round. A round
-lasts as long as its slowest node. The number of rounds is the geometric mean over the nodes' schemes, weighted by the
-nodes' numbers of examples. This module does no I/O.
+Stronger compression makes a round cheaper, but training needs more rounds. So the cost of a choice is the number of
+rounds times the price of a round. A round lasts as long as its slowest node. The number of rounds is the geometric mean
+over the nodes' schemes, weighted by the nodes' numbers of examples. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -40,7 +39,6 @@ class NodeCosts(Struct, frozen=True):
     fixed_s: float
     byte_s: float
     rows: float = 1.0
-    """The number of training examples."""
     idle_w: float = 0.0
     """The power of the idle node, in watts."""
     work_j: float = 0.0

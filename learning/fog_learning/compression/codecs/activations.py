@@ -4,8 +4,8 @@ A batch has R rows of N values. Each row is encoded by itself, so that no result
 and all encoded rows have the same length. Any bytes of that length can be decoded: a row that no encoder would write
 becomes NaN, which a sender could equally have sent as float32.
 
-A `Scheme` names a codec and its `amount`. `quantize` sends that many bits per value. `topk` sends that fraction of the
-values, the largest ones, and `ternary` sends only their signs and their mean magnitude.
+`quantize` sends that many bits per value. `topk` sends that fraction of the values, the largest ones, and `ternary`
+sends only their signs and their mean magnitude.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Encodes a model's trained tensors, flattened into one vector, as bytes, and decodes them again.
 
-A `Scheme` names a codec and its parameter (`amount`). `quantize` sends a few bits per value, and `sign` only signs.
-`topk` sends the largest values, `ternary` only their signs, and `union` every non-zero value. `lowrank` sends two thin
-factors of each matrix. `tcs` (time-correlated sparsification) mostly sends the positions that changed most last time.
+`quantize` sends a few bits per value, and `sign` only signs. `topk` sends the largest values, `ternary` only their
+signs, and `union` every non-zero value. `lowrank` sends two thin factors of each matrix. `tcs` (time-correlated
+sparsification) mostly sends the positions that changed most last time.
 
 The bytes begin with two varints, the codec's number and its parameter, and the codec's fields follow. The decoder takes
 the shapes from the job. Decoding gives the same bits on every machine, but encoding need not.

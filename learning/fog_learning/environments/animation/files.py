@@ -1,7 +1,4 @@
-"""Writes the animation of a flight to a file, in the format that the file's suffix names.
-
-A flight is a recorded episode of the reinforcement-learning environment in which drones (UAVs) serve users.
-"""
+"""Writes the animation of a flight to a file, in the format that the file's suffix names."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Draws a flight (a recorded episode in which drones serve users) as an animated GIF, with pillow.
-
-`scene.py` lays the flight out as shapes: a Sprite is a group of discs that move together, a Stroke is a line that may
-grow along a drone's path, and a Caption is text. Their positions, colours and texts can change with each step of the
-episode.
-"""
+"""Draws a flight (a recorded episode in which drones serve users) as an animated GIF, with pillow."""
 
 from __future__ import annotations
 

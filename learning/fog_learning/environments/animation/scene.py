@@ -1,8 +1,5 @@
 """Lays out a flight as shapes that any image format can draw.
 
-A flight is a recorded reinforcement-learning episode in which drones (UAVs) fly over a square grid of cells, and serve
-the requests of clusters of users. A cluster is busy while its users make requests.
-
 Lengths are in pixels, and y points down. A track is a sequence with one value for each step of the flight, or a
 single constant value. Positions move smoothly from step to step, while colours and texts change halfway.
 """

@@ -1,9 +1,6 @@
 """Draws a flight (a recorded episode in which drones serve users) as an animated SVG.
 
-`scene.py` lays the flight out as shapes: a Sprite is a group of discs that move together, a Stroke is a line that may
-grow along a drone's path, and a Caption is text. Their positions, colours and texts can change with each step of the
-episode. The file uses SVG's own animation elements (SMIL) and no script. A viewer that does not animate shows the last
-step.
+The file uses SVG's own animation elements (SMIL) and no script. A viewer that does not animate shows the last step.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The state machines of centralised training, the baseline in which one node trains on the samples of all others.
 
-Each source holds one slot and uploads it, and the center trains on all slots. Each of them runs as a task of the job,
-and gets a roster that lists the live tasks. `method.py` lists the ops.
+`method.py` lists the ops.
 """
 
 from __future__ import annotations
@@ -89,7 +88,6 @@ class SampleSource(Machine):
 
 
 OPT = Handle("opt")
-"""The ref of the optimiser state. A `Handle` names a value that stays in this process."""
 EVALUATION_TIMEOUT_S = 300.0
 """How long a federated evaluation waits for the next answer."""
 
@@ -106,7 +104,6 @@ class Center(Machine):
     """
 
     plan: Plan
-    """The method's settings from the job file."""
     round_log: RoundLog = field(name="ledger")
     """Tracks the open round and the rounds that await their evaluation, and finishes or fails the job."""
     phase: Literal["starting", "collecting", "training"] = "starting"
@@ -118,7 +115,6 @@ class Center(Machine):
     """The source of each slot, for all sources seen so far."""
     samples: dict[int, Ref] = field(default_factory=dict)
     example_counts: dict[int, int] = field(default_factory=dict, name="counts")
-    """The number of examples in each slot."""
     waiting_since: float = field(default=0.0, name="since")
     evaluation: PeerEvaluations | UnsetType = UNSET
     """The federated evaluation of the round that has just ended, for which training waits."""

@@ -1,9 +1,7 @@
 """Estimates the traffic and resource requirements of centralised training, in which one node trains on all samples.
 
-Each source uploads its slot to the center, which trains. The coordinator uses the requirements to choose nodes, and
-reports show the traffic beside the measured bytes. The cost model describes a round as repeated cycles of phases, and
-here one cycle is one optimiser step. Only the bytes of tensors are counted. `plan` holds the method's settings from the
-job file, and `spec` describes the model.
+The cost model describes a round as repeated cycles of phases, and here one cycle is one optimiser step. Only the bytes
+of tensors are counted.
 """
 
 from __future__ import annotations

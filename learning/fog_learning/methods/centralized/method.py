@@ -4,9 +4,6 @@ The node that trains is the center. The sources are the nodes with data. The job
 {share_samples: true}`, which the source checks again. Every step takes each slot's batch for that step, as split
 learning (`fcddt`) and `fedavg` with `local_steps: 1` do, so all three see the same rows at the same step.
 
-`METHOD` describes all this to the rest of the system: the settings (`Plan`), the two roles with their state machines,
-the messages, and the ops:
-
 | op | runs on | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|---|
 | samples | source | | slot | samples | examples |

@@ -1,8 +1,4 @@
-"""The tensor ops of centralised training: each node exports its samples, and one node trains on all of them.
-
-`backend` gives an op the job's settings, model and data, and `task` names the caller. A row, or sample, is one training
-example.
-"""
+"""The tensor ops of centralised training: each node exports its samples, and one node trains on all of them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """The server and the trainer of federated distillation, in which nodes exchange model outputs instead of weights.
 
-They extend the state machines of the star protocol, in which one server opens each round by sending all trainers a
-*call*. What the star names `weights` is here a node's outputs or, in a call, the *consensus*: the combined outputs of
-all nodes. To the ops, `own` is a node's personalised model.
+To the ops, `own` is a node's personalised model.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ class ConsensusServer(Server, kw_only=True):
 
     @property
     def _update_shape_params(self) -> OpParams:
-        """The op params that describe the shape of a valid update."""
         params: OpParams = {"rows": self.public_rows}
         if self.regression:
             params["regression"] = 1

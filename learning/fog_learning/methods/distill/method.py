@@ -10,10 +10,9 @@ But an update holds a node's outputs, and a call brings their combination, the c
 "digests" the consensus by training on it, and then "revisits" its local data. Public examples are those that all nodes
 have.
 
-This file checks the job's settings (the "plan"), estimates its costs, and lists the ops. The star protocol names what
-travels `weights`, so in the table that is a consensus or a node's outputs. `own` is the node's personalised model,
-`before` the previous consensus, `add` an update, and `rows` the number of public examples in a round. `?` marks an
-optional value.
+The star protocol names what travels `weights`, so in the table that is a consensus or a node's outputs. `own` is the
+node's personalised model, `before` the previous consensus, `add` an update, and `rows` the number of public examples in
+a round. `?` marks an optional value.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|
@@ -104,8 +103,7 @@ def digest_flops(workload: Workload, params: Arguments) -> float:
 def revisit_flops(workload: Workload, params: Arguments) -> float:
     """Estimate the FLOPs of `revisit`: its training steps, and the forward passes that compute the outputs.
 
-    `workload.batch` and `workload.forward` are the FLOPs of a forward pass for a batch and for one example. With
-    outputs per label, the node is assumed to have as many examples as its steps use.
+    With outputs per label, the node is assumed to have as many examples as its steps use.
     """
     steps = steps_from_params(params)
     predicted_examples = float(params["rows"]) or steps * workload.batch_size
@@ -127,8 +125,8 @@ def requirements(
 ) -> tuple[Requirements, ...]:
     """Return the compute, traffic and memory that the job needs with `slots` trainers, for the choice of its nodes.
 
-    A round is one cycle of two phases, in each of which one side computes and then sends. In a Phase, `saves` counts
-    checkpoints, and `cast` means a broadcast. The result has one entry, because there is only one way to run the job.
+    A round is one cycle of two phases, in each of which one side computes and then sends. The result has one entry,
+    because there is only one way to run the job.
     """
     batch = job.train.batch_size
     message_bytes = outputs_bytes(job, plan, spec)

@@ -1,10 +1,9 @@
 """Declares the learning method Ditto (Li et al. 2021, Algorithm 1): federated averaging, plus a personalised model on
 each node.
 
-Each node trains its personalised model with a pull towards the shared one. The rounds are those of the star protocol,
-in which all trainers talk to one server. Only the trainers' two ops are replaced. These have the inputs and outputs of
-the standard `train` and `evaluate_local`, and also `own`, which is the node's full personalised model. A Learner is not
-supported.
+Each node trains its personalised model with a pull towards the shared one. Only the trainers' two ops are replaced.
+These have the inputs and outputs of the standard `train` and `evaluate_local`, and also `own`, which is the node's full
+personalised model. A Learner is not supported.
 """
 
 from __future__ import annotations

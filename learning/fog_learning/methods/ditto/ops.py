@@ -1,7 +1,6 @@
 """The ops with which Ditto trains and evaluates a node's personalised model (Li et al. 2021, Algorithm 1).
 
-An op returns its output tensors and its metrics. The input and output `own` is the personalised model, and `weights` is
-the shared one. `task` is the id of the trainer that asks.
+The input and output `own` is the personalised model, and `weights` is the shared one.
 """
 
 from __future__ import annotations

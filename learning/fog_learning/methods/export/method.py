@@ -111,7 +111,7 @@ class Converter(Machine, kw_only=True):
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    """Return the converter for the node `peer.node`. The model's `card` is its stored description."""
+    """Return the converter for the node `peer.node`."""
     registry_model = registered_model(job)
     assert registry_model is not None
     has_side_heads = registry_model.card is not None and bool(registry_model.card.model.get("exits"))

@@ -1,7 +1,4 @@
-"""The `method` section of a job of `fcddt`, and the parts into which it cuts a model.
-
-Part 0 is the front, part 1 the trunk, and the stages follow.
-"""
+"""The `method` section of a job of `fcddt`, and the parts into which it cuts a model."""
 
 from __future__ import annotations
 

@@ -2,8 +2,7 @@
 Algorithms 1 and 2): nodes average the model's base, and each keeps its head.
 
 This is federated averaging of the blocks (top-level parts of the model) that `layers` selects, except that the job
-names the blocks that stay local instead of those that are shared. The rounds are those of the star protocol, in which
-all trainers talk to one server. A Learner is not supported.
+names the blocks that stay local instead of those that are shared. A Learner is not supported.
 """
 
 from __future__ import annotations

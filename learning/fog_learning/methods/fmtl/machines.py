@@ -1,11 +1,9 @@
 """The state machines of the server and the trainers in federated multi-task learning (MOCHA, Smith et al. 2017).
 
-They extend those of the star protocol, in which the server opens each round by sending every trainer a call, a message
-with weights. Each trainer keeps a dual variable for every example, and sends only their feature-weighted sum. The
-server keeps each node's newest sum instead of averaging them, and calls each node with a personalised model. The
-relation is the matrix Ω, which describes how alike the nodes' learning problems are.
+Each trainer keeps a dual variable for every example, and sends only their feature-weighted sum. The server keeps each
+node's newest sum instead of averaging them, and calls each node with a personalised model.
 
-An op's metrics come back as `numbers`. `method.py` lists the ops.
+`method.py` lists the ops.
 """
 
 from __future__ import annotations
@@ -114,7 +112,6 @@ class MultiTaskServer(Server, kw_only=True):
 
     trainers: PersonalisedTrainerPool
     settings: MultiTaskPlan
-    """The `method` section of the job file."""
     clips_updates: bool = field(default=False, name="clips")
     dual_sums: Ref | None = field(default=None, name="sums")
     relation: Ref | None = None

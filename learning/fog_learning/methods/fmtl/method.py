@@ -1,8 +1,7 @@
 """Defines the method `fmtl`: federated multi-task learning with MOCHA (Smith et al. 2017, Algorithm 1).
 
 Each node learns a personalised linear last layer by dual ascent. The server couples these models through a learned
-matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`. This file checks a
-job's `method` section (the `plan`), estimates its costs, and lists its ops.
+matrix Ω, the relation. Messages, quorum and recovery are those of `fog_learning.protocols.star`.
 
 In the table, a call is what the server sends one node: its model and its last sum of duals. `slots` is the number of
 slots. `own` is what a node keeps for itself, and `?` marks an optional value. `rate_last_layer` evaluates. `vet_sum`
@@ -79,10 +78,7 @@ def take_sums_flops(workload: Workload, params: Arguments) -> float:
 def requirements(
     job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int
 ) -> tuple[Requirements, ...]:
-    """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes.
-
-    A training step costs `TRAINING_STEP_COST` forward passes. `spec.facts()` has the sizes of the model's layers.
-    """
+    """Estimate the FLOPs, bytes, checkpoints (`saves`) and memory of a round, by which the job is placed on nodes."""
     steps = plan.local_steps
     layer_parameters = spec.facts()[-1].parameters
     layer_bytes = float(layer_parameters * value_bytes(job))

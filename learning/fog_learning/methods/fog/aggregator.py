@@ -1,9 +1,6 @@
 """The aggregator, an inner node of the tree in which fog learning (Hosseinalipour et al. 2020) averages models.
 
-The root is the server at the top of the tree, and the leaves are the trainers.
-
-A parent opens a round by sending its members a `Call`. The call's `lineage` grows whenever a node on the path from the
-root restarts, which tells a new call from an outdated one. `method.py` describes the whole protocol.
+`method.py` describes the whole protocol.
 """
 
 from __future__ import annotations
@@ -71,7 +68,6 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     """
 
     plan: Plan
-    """The parsed `method` section of the job file."""
     block_schedule: BlockSchedule = field(name="blocks")
     """Says in which of the root's rounds the `deep` blocks (top-level parts of the model) are averaged too.
 

@@ -1,12 +1,7 @@
 """How models and updates travel through an aggregator, an inner node of the tree in hierarchical federated learning:
 uncompressed, or compressed with error feedback.
 
-The aggregator is the head of a cluster and a member of its parent's, and the parent opens each round with a `Call`. An
-*aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out. Updates
-are encoded as changes to the *reference model*, which every node rebuilds from what the root of the tree sends. The
-root's *receipts* tell each sender which of its updates were counted.
-
-No tensors are handled here.
+An *aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The settings of the method `fog` (the `method` section of a job file), and which blocks each round averages.
 
-Fog learning averages models up a tree of clusters. The *members* of a cluster are the children of one inner node, its
-*head*, and the top head is the root. The members average through the head (`vertical`), or among themselves in several
-iterations, called turns (`d2d`, device-to-device). A *block* is a named group of the model's layers, whereas a *layer*
-here is a level of the tree. `theorem3` is the greedy rule of Tu et al. 2020 for moving examples between nodes.
+The members average through the head (`vertical`), or among themselves in several iterations, called turns (`d2d`,
+device-to-device). A *block* is a named group of the model's layers, whereas a *layer* here is a level of the tree.
+`theorem3` is the greedy rule of Tu et al. 2020 for moving examples between nodes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The server at the top of fog learning's tree of clusters, which turns the tree's mean into the next global model.
 
-The root is the *head* of the top cluster, whose *members* are trainers or the heads of lower clusters. It opens a round
-by sending each member a *call* with the weights. `method.py` describes the protocol and its ops.
+`method.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""How the root of a fog learning tree sends its models down: in full, or as compressed changes (ADR 41).
-
-Each round begins with a *call* that brings the model to the members of the top cluster. With compression, every node
-rebuilds the same *reference model* from the encoded changes, and a *receipt* tells a sender which of its updates were
-counted, for its error feedback. The encoding is done by ops.
-"""
+"""How the root of a fog learning tree sends its models down: in full, or as compressed changes (ADR 41)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The trainer of fog learning: a leaf of the tree of clusters, which trains on one node's data.
 
-Its parent, the cluster's *head*, opens each round with a *call* that carries the weights. `method.py` describes the
-protocol and its ops.
+`method.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -71,11 +70,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     ignored.
 
     With `method.deep`, most rounds leave the *deep blocks* (some named groups of the model's layers) on the trainers.
-    Ops take and return them under the name `own`. A *full round* is one that averages all blocks.
+    Ops take and return them under the name `own`.
 
-    A call's *lineage* is a tuple of counters that rises whenever a head above is restarted or repeats a round. Its
-    `round_number` counts the cluster's rounds, of which there may be several in one `root_round`, a round of the head
-    at the top of the tree.
+    Its `round_number` counts the cluster's rounds, of which there may be several in one `root_round`, a round of the
+    head at the top of the tree.
     """
 
     plan: Plan

@@ -1,9 +1,8 @@
 """Collects the peers' last models at the end of decentralised SGD. Their mean, weighted by examples, is the result.
 
-This runs in the *observer*, the task that records the job's progress without training. It asks a few peers at a time,
-in a fixed order, and adds their models in that order. It therefore holds only a few models however many peers there
-are, and the rounding of the sum does not depend on the network. None of this is checkpointed. The peers keep their
-models, and a restored observer collects them again.
+It asks a few peers at a time, in a fixed order, and adds their models in that order. It therefore holds only a few
+models however many peers there are, and the rounding of the sum does not depend on the network. None of this is
+checkpointed. The peers keep their models, and a restored observer collects them again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The observer of gossip (decentralised SGD), which records the rounds, evaluates models, and builds the job's result.
 
-The peers train and average among themselves, each on its *slot*, and report every round to the observer. A report may
-include a *sketch*, a small random projection of the peer's model. From the sketches the observer estimates the
-*consensus error*, the largest distance of a model from the mean.
+A report may include a *sketch*, a small random projection of the peer's model. From the sketches the observer estimates
+the *consensus error*, the largest distance of a model from the mean.
 """
 
 from __future__ import annotations
@@ -280,7 +279,6 @@ class Observer(Machine):
         return self.round
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
-        """Record the roster of live tasks."""
         self.live_peer_progress = {
             peer.task: self._reported_up_to(peer.task)
             for peer in sorted(roster, key=lambda peer: peer.task)
@@ -311,7 +309,6 @@ class Observer(Machine):
         self.early_spans[name] = [(first, last) for first, last in spans if last > newest]
 
     def _close_finished_rounds(self, now: float) -> list[Command]:
-        """Close the rounds that all live peers have finished."""
         commands: list[Command] = []
         while (
             not self.round_log.is_last_round
@@ -357,7 +354,6 @@ class Observer(Machine):
         return metric_commands
 
     def _request_models(self, round_numbers: list[int]) -> list[Command]:
-        """For each of these rounds, ask a random peer for its model."""
         peers = list(self.live_peer_progress)
         for number in round_numbers:
             rng = random.Random(f"ask/{self.seed}/{number}/{len(peers)}")

@@ -143,7 +143,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     """
 
     plan: Plan
-    """The job's settings for gossip."""
     task_id: str = field(name="me")
     slot: int
     seed: int
@@ -175,7 +174,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     correction: Ref | None = None
     """With gradient tracking (Liu et al. 2023), the correction that is added to each gradient. None means zero."""
     examples: int = 0
-    """The number of training examples in this peer's slot."""
     loss: float | None = 0.0
     training_count: int = field(default=0, name="begun")
     consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
@@ -340,7 +338,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return min(self.rounds_done + 1, self.rounds)
 
     def _set_roster(self, roster: tuple[Peer, ...]) -> None:
-        """Record the roster of live tasks."""
         self.peers = {peer.task: peer for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
         self.observer = next((peer.task for peer in roster if peer.role == "observer"), self.observer)
 
@@ -383,7 +380,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [] if self.weights is None else self._announce_progress(now)
 
     def _announce_progress(self, now: float) -> list[Command]:
-        """Announce this peer's progress for the current sync."""
         self.phase = "meeting"
         initial_digest = self.initial_digest if self.is_newcomer and not self.rounds_done else 0
         announcement = SyncAnnouncement(
@@ -485,7 +481,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     # -- dead links ------------------------------------------------------------------------
 
     def _active_dead_links(self) -> list[DeadLink]:
-        """Return the dead links whose two ends are both live instances."""
         live = {instance_of(peer) for peer in self.peers.values()} if self.dead_links else set()
         return [dead_link for dead_link in self.dead_links if set(dead_link) <= live]
 

@@ -1,9 +1,8 @@
 """An agent of multi-agent Q-learning: it acts, keeps a replay buffer, and trains its own network.
 
 The agent talks to two other tasks: the mixer drives the rounds and combines the agents' Q-values, and the world runs
-the environment (protocol:
-`fog_learning.methods.marl.mixer`). An attempt is one try at a round, which is repeated after a failure. With the job's
-setting `meta`, rounds are grouped into trials, the inner loops of meta-learning.
+the environment (protocol: `fog_learning.methods.marl.mixer`). With the job's setting `meta`, rounds are grouped into
+trials, the inner loops of meta-learning.
 
 `recall` loads the replay buffer, and `remember` appends a round to it. `estimate` computes Q-values for the mixer,
 `learn` applies the mixer's gradients, and `learn_alone` takes all of a round's optimiser steps without the mixer.
@@ -288,6 +287,5 @@ class AgentTask(Machine, kw_only=True):
     def _start_op(
         self, op: str, refs: dict[str, Ref], params: dict[str, int], into: dict[str, Handle], argument: object = b""
     ) -> list[Command]:
-        """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
         return [RunOpWithArgument(op, refs, (op, *self.attempt), {**params}, into, argument)]

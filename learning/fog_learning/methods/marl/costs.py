@@ -1,12 +1,9 @@
 """Estimates the FLOPs, traffic and memory of multi-agent Q-learning, to place a job on nodes and for its reports.
 
-The job has three roles: the agents learn and act, the mixer combines their Q-values, and the world runs the
-environment. With QMIX (Rashid et al. 2018) the mixer trains a network of its own. The `plan` is the method's settings,
-in which `share` averages the agents' networks after each round and `meta` turns on meta-learning. `slots` is the number
-of nodes that run an agent.
+The `plan` is the method's settings, in which `share` averages the agents' networks after each round and `meta` turns on
+meta-learning. `slots` is the number of nodes that run an agent.
 
-A `Phase` is work that one role does before it sends `bytes` to another. A cycle, a sequence of phases, is one optimiser
-update. Bytes count only the values, without headers.
+A cycle, a sequence of phases, is one optimiser update.
 """
 
 from __future__ import annotations

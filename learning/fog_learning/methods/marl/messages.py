@@ -1,8 +1,7 @@
 """The messages of multi-agent Q-learning (protocol: `fog_learning.methods.marl.mixer`).
 
-They pass between the job's tasks: the mixer drives the rounds and combines Q-values, the agents learn and act, and the
-world runs the environment. A round that a failure interrupts is tried again. A message names its attempt at the round
-and counts once within it, and messages of another attempt are ignored.
+A round that a failure interrupts is tried again. A message names its attempt at the round and counts once within it,
+and messages of another attempt are ignored.
 
 A handle whose name starts with `~` stays out of checkpoints.
 """

@@ -1,13 +1,11 @@
 """Defines the method `marl`: multi-agent reinforcement learning by deep Q-learning.
 
 The agents learn independently, by value decomposition (VDN, Sunehag et al. 2018) or with QMIX (Rashid et al. 2018).
-Each agent runs on its own node, and its slot is its number in the team. The mixer drives the rounds and combines the
-agents' Q-values, and the world runs the environment. With `share`, the agents' networks are averaged after each round.
-With `meta` (meta-learning), the rounds are grouped into trials. Each trial learns one layout, a placement of users in
-the environment `uav` (drones that serve them).
+Each agent runs on its own node, and its slot is its number in the team. With `share`, the agents' networks are averaged
+after each round. With `meta` (meta-learning), the rounds are grouped into trials. Each trial learns one layout, a
+placement of users in the environment `uav` (drones that serve them).
 
-This file checks a job's `method` section (the `plan`) and builds each role's state machine. `mixer.py` describes the
-protocol, and the ops are in `ops/`.
+`mixer.py` describes the protocol, and the ops are in `ops/`.
 """
 
 from __future__ import annotations

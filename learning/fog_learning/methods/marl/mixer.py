@@ -364,7 +364,6 @@ class MixerTask(Machine, kw_only=True):
         into: Mapping[str, Handle] = {},
         argument: object = None,
     ) -> Command:
-        """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
         return RunOpWithArgument(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
 

@@ -1,10 +1,6 @@
 """Registers the ops (see `ops/`) of multi-agent Q-learning.
 
-Each entry gives the op's function, its label in telemetry (`family`), and for the simulator and placement an estimate
-of its FLOPs. `workload.forward` and `workload.batch` are the FLOPs of a forward pass of one observation and of one
-batch, and `workload.slots` is the number of agents. The param `copies` is the number of parallel episodes. `steps`
-counts an op's optimiser steps. A `plain_op` runs without torch. With `log=True`, an op can access the file that
-holds the calling agent's replay buffer.
+The param `copies` is the number of parallel episodes. `steps` counts an op's optimiser steps.
 """
 
 from __future__ import annotations

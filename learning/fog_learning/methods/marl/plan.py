@@ -1,8 +1,6 @@
 """The settings of multi-agent Q-learning, which are the keys of a job file's `method` section.
 
-`vdn` is value decomposition (Sunehag et al. 2018), and `qmix` is QMIX (Rashid et al. 2018). In the environment `uav`,
-drones serve users on the ground, and a layout is one placement of those users. The docstrings of the fields appear in
-the user's reference. This module does not import numpy.
+The docstrings of the fields appear in the user's reference. This module does not import numpy.
 """
 
 from __future__ import annotations
@@ -114,7 +112,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def slots(self) -> int:
-        """The number of networks, each of which runs on its own node. Such a numbered position is called a slot."""
+        """The number of networks, each of which runs on its own node."""
         return 1 if self.is_joint else self.agents
 
     @property

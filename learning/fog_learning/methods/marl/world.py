@@ -1,8 +1,6 @@
 """The world of multi-agent Q-learning: the task that steps the environment.
 
-The agents supply the actions, and each is known by its slot, its number in the team. The mixer is the task that drives
-the rounds, and makes a new attempt at a round after a failure. `fog_learning.methods.marl.mixer` describes the
-protocol.
+`fog_learning.methods.marl.mixer` describes the protocol.
 
 The environment itself runs in ops. It saves no checkpoints, because its episodes depend only on the job's seed, the
 round and the actions.

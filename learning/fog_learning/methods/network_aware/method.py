@@ -5,8 +5,7 @@ the server and the trainers, may decide on which node each example is processed.
 `fog_learning.protocols.star`, the protocol of one server with many trainers, and the rows move as
 `fog_learning.protocols.offload.movement.row_queue` describes.
 
-This file checks a job's `method` section (the `Plan`), builds each role's state machine, and lists the messages and the
-ops. The setting `theorem3` is the rule of the paper's Theorem 3: each example takes its cheapest option, whatever the
+The setting `theorem3` is the rule of the paper's Theorem 3: each example takes its cheapest option, whatever the
 capacities of nodes and links.
 """
 

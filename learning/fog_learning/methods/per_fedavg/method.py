@@ -2,8 +2,7 @@
 
 This is federated meta-learning: nodes average a model that becomes good after one gradient step on a node's local data.
 That step derives a node's personalised model from the shared one, so a trainer stores no model. The protocol is the
-*star*, one server with its trainers (`fog_learning.protocols.star`). This module copies the record that describes the
-star's method, and substitutes its own settings (`Plan`, the job file's `method` section) and ops.
+*star*, one server with its trainers (`fog_learning.protocols.star`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Decides which blocks a serving node loads, times and drops, when a model is split across several nodes.
 
-A split model is a sequence of *blocks* (groups of layers). A *span* of consecutive blocks is loaded as one inference
-session. Each block is also timed on its own, so that the coordinator can choose where to cut the model. A *release*
-describes one model version, and its `export` holds the ONNX files.
+A *span* of consecutive blocks is loaded as one inference session. Each block is also timed on its own, so that the
+coordinator can choose where to cut the model.
 
 The loader does no I/O. It runs one op at a time, concurrently with inference. An op's param `flops` only declares its
 estimated cost, and does not change what it computes.

@@ -1,9 +1,8 @@
 """Chooses the nodes over which each version of a model is computed, when serving splits it across several nodes.
 
 The *entry* task, which receives the requests, computes the first blocks (groups of layers), and each *hop* is a
-*helper* task on another node that computes later ones. A chain without hops runs entirely on the entry. The coordinator
-lists the chains of each *release* (a model version and its files) in order of preference. A chain is ready while the
-entry has loaded its blocks, and each helper is live and has reported that it is ready.
+*helper* task on another node that computes later ones. A chain without hops runs entirely on the entry. A chain is
+ready while the entry has loaded its blocks, and each helper is live and has reported that it is ready.
 """
 
 from __future__ import annotations

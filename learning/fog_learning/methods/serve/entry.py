@@ -1,7 +1,5 @@
 """The entry task, which receives and answers the inference requests of one serving node.
 
-A *release* describes one model version: its `export` has the ONNX files, and the signature of their inputs and outputs.
-
 During a rollout of a new version, a node has an *active* model version and a *standby* one. To *shadow* a request is to
 run a copy of it through both in the background, and to compare their outputs and latencies.
 """
@@ -234,7 +232,6 @@ class EntryTask(Machine, kw_only=True):
     """
 
     plan: Plan
-    """The serving job's settings."""
     versions: NodeVersions = field(default_factory=NodeVersions)
     queue: RequestQueue = field(default_factory=RequestQueue)
     batch: list[AdmittedRequest] = field(default_factory=list)
@@ -580,7 +577,6 @@ class EntryTask(Machine, kw_only=True):
         )
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
-        """Iterate over the admitted requests that have not had a reply yet."""
         return (admitted for admitted in (*self.batch, *self.queue.waiting) if not admitted.refused)
 
     def _expire_if_due(self, now: float) -> list[Command]:

@@ -1,9 +1,6 @@
 """The settings of a job that serves a model, which are the keys of the `method` section of its job file.
 
-`CutKeys` adds the keys for splitting the model across nodes. Some keys concern a *rollout*, the switch to a new model
-version. In it a *canary* node tries the new version first, by *shadowing* requests: it runs copies of them through both
-versions and compares the outputs. A rollout can also compare the versions on *labelled examples*, earlier requests that
-a node has stored and whose true answers it has since been given.
+`CutKeys` adds the keys for splitting the model across nodes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """The helper task, which computes later blocks (groups of layers) of a served model that is split across nodes.
 
-An *entry* task on another node receives the requests and computes the model's first blocks. A *chain* is the sequence
-of tasks that its rows then pass through, as chosen by the coordinator. The model's outputs are called *scores*. A
-*release* describes one model version, and its `export` holds the ONNX files.
-
 The op `advance` runs rows through the loaded blocks. The job's placement calls helpers "segment" tasks (ADR 33).
 """
 
@@ -90,7 +86,6 @@ class HelperTask(Machine, kw_only=True):
     plan: Plan
     """The job's serving settings. `plan.activations` is the codec of the rows that travel between tasks."""
     name: str
-    """This task's id."""
     prober: LinkProber
     """Measures the links to the tasks in `probe_targets`, with pings that they answer with a LinkPong."""
     model: str = ""

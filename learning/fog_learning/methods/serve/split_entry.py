@@ -2,8 +2,7 @@
 
 The entry computes the model's first blocks (groups of layers). A row may finish there through an early exit. The other
 rows are sent along a *chain* of *helper* tasks on other nodes, which compute the later blocks and return the *scores*,
-the model's outputs. A *route* is a chain whose first blocks are loaded on this node. A *release* describes one model
-version, with its ONNX files (`export`) and its chains (`split`).
+the model's outputs. A *route* is a chain whose first blocks are loaded on this node.
 
 A helper that runs the whole model may be sent a request as it is, in place of rows (ADR 106).
 
@@ -87,9 +86,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
     """An EntryTask that computes only the first blocks itself, and has helpers on other nodes compute the rest.
 
     In addition to the state of EntryTask, it holds its loaded blocks, a table of routes, the batches in flight and a
-    prober that measures its network links to the helpers. The inherited `plan` holds the job's serving settings, and
-    `versions.deployment` is what the coordinator wants this node to serve. After admission, a request passes through
-    these phases:
+    prober that measures its network links to the helpers. After admission, a request passes through these phases:
 
     1. Queued. It waits until its version has a route, and that route can take another batch.
     2. Running locally. Its batch is decoded into runs, which pass through this node's blocks one by one.

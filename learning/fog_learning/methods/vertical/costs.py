@@ -1,13 +1,9 @@
 """Estimates the FLOPs, memory and traffic of vertical federated learning, to place a job on nodes and for its reports.
 
-Each source is a node that sees some features (its view) of the same examples. It runs a branch, its own copy of the
-model's first blocks of layers. The junction joins the branches' outputs and runs the first segment of the shared
-blocks. Further segments may run on other nodes. The `plan` is the method's settings, in which `wire` is the codec for
-activations.
+The `plan` is the method's settings, in which `wire` is the codec for activations.
 
-A `Phase` is work that one role does before it sends `bytes` to another. Its `ops` are the calls of tensor code, each of
-which has a fixed overhead. A cycle, a sequence of phases, is one training step. Each possible position of the junction
-(a cut) is one option for running the job.
+A cycle, a sequence of phases, is one training step. Each possible position of the junction (a cut) is one option for
+running the job.
 """
 
 from __future__ import annotations

@@ -174,7 +174,6 @@ class JunctionTask(StepCounting, MultiTimerMachine, kw_only=True):
     """Slots whose examples are those of the job."""
     weights: Ref | None = None
     opt: Ref | None = None
-    """The optimiser state."""
     graph: Handle | None = None
     """The autograd graph of the forward pass, kept until the next segment's gradient arrives."""
     features: dict[int, Forward] = field(default_factory=dict)

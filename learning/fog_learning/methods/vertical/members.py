@@ -1,12 +1,6 @@
 """The state machines of the sources and segments, the members that the junction leads in vertical federated learning.
 
-A source runs its own copy of the model's first blocks of layers (its branch) on its view. The junction joins the
-branches' outputs, and a segment runs later blocks. A checkpoint's label is the number of rounds before it. After a
-failure the junction holds a roll call, in which all tasks go back to one label.
 `fog_learning.methods.vertical.junction` describes the protocol.
-
-The last argument of `RunOp` names the handles that receive outputs. Features and gradients are sent with `once`, which
-means that their bytes are neither hashed nor stored.
 """
 
 from __future__ import annotations
@@ -148,7 +142,6 @@ class MemberTask(StepCounting, Machine):
         return SaveCheckpoint(self._label, self.anchors)
 
     def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
-        """Find the junction in `roster`, the job's live tasks."""
         self.junction_task = next((peer.task for peer in roster if peer.role == JUNCTION), "")
         self._set_waiting("the junction", now)
 

@@ -1,9 +1,5 @@
 """The messages of vertical federated learning (protocol: `fog_learning.methods.vertical.junction`).
 
-Sources, the nodes with data, each run their own copy of the model's first layers (a branch). The junction joins their
-outputs (features), and segments run later layers. After a failure the junction holds a roll call, in which all go back
-to one checkpoint. A checkpoint's label is the number of rounds before it.
-
 Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
 that outdated ones can be ignored. Steps count from 1, and share the bounded integer type `Round` with rounds.
 `member_index` is the number of a source (its slot) or of a segment. `anchors` are those that the receiver's next

@@ -1,9 +1,7 @@
 """Registers the ops (see `ops/`) of vertical federated learning.
 
-Each source runs a branch: its own copy of the model's first layers. The shared layers after them form one or more
-segments. Each entry gives the op's function, its label in telemetry ("split" for split learning), and for the simulator
-and placement an estimate of its FLOPs. `steps` says how many training steps one run counts as, and `dry_run` names a
-function that tries the op before a job starts.
+`steps` says how many training steps one run counts as, and `dry_run` names a function that tries the op before a job
+starts.
 
 `workload.segment(0)` is the cost of one batch's forward pass through a branch, and higher numbers are the shared
 segments. The gradient of the inputs and that of the weights each cost the same again. If the param `defer` is 1, the

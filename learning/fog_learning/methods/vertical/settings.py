@@ -1,10 +1,8 @@
 """The settings, checks and roles that the two methods of vertical federated learning share.
 
-These are `fpl` (flexible parallel learning, Malandrino and Chiasserini 2021) and `split` (Vepakomma et al. 2018). Each
-source is a node that sees some features (its view) of the same examples. It runs its own copy of the model's first
-blocks of layers, called its branch. The junction joins the branches' outputs, in `fpl` through a learned junction
-layer, and runs the shared blocks that follow. Each block in `stages` starts a segment, which takes over from there on
-another node.
+These are `fpl` (flexible parallel learning, Malandrino and Chiasserini 2021) and `split` (Vepakomma et al. 2018). The
+junction joins the branches' outputs, in `fpl` through a learned junction layer, and runs the shared blocks that follow.
+Each block in `stages` starts a segment, which takes over from there on another node.
 """
 
 from __future__ import annotations
@@ -148,11 +146,7 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
 
 def roles() -> tuple[Role, ...]:
-    """Return the roles of a vertical job.
-
-    `bound` says where a role runs: "slot" on every node with data, "free" wherever the coordinator places it. The
-    checkpoints of a `stateful` role are replicated. `insight` marks a role that sees others' activations or labels.
-    """
+    """Return the roles of a vertical job."""
     return (
         Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
         Role(JUNCTION, JunctionTask, bound="free", stateful=True, insight=True, talks_to=("source", "segment")),

@@ -1,7 +1,6 @@
 """Says after which training steps the participants of vertical federated learning checkpoint, average and evaluate.
 
-All of them follow the same schedule. Each source, a node with data, runs a branch: its own copy of the model's first
-layers. The junction joins the branches' outputs, and segments run the later layers.
+All of them follow the same schedule.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 The server and each trainer hold one end of a *channel*, so that their own logic is the same in both cases. The
 docstrings of the plain classes describe the interface. Nothing here does I/O.
-
-A *call* is the server's message that asks it for the update of its next *local round*, which each trainer counts
-separately. With compression, a model is identified by its digest, and a *receipt* tells a trainer which of its updates
-were aggregated, for its error feedback.
 """
 
 from __future__ import annotations

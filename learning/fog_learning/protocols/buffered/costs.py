@@ -1,11 +1,7 @@
 """Estimate the computation, memory and traffic of asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
 The requirements are used to place a job on nodes, and the traffic estimate is shown beside the measured bytes. Both
-start from the estimate for synchronous rounds in a star (one server and its trainers), and adjust it. "Up" is from a
-trainer to the server, and "down" the other way.
-
-Throughout, `plan` holds the method's settings and `spec` the model's architecture. `slots` is the number of nodes with
-data, of which `job.held_out` never train.
+start from the estimate for synchronous rounds in a star (one server and its trainers), and adjust it.
 """
 
 from __future__ import annotations
@@ -75,9 +71,7 @@ def requirements(
 ) -> tuple[Requirements, ...]:
     """Return the requirements of the job. The tuple has one item, because the job can only run in one way.
 
-    `synchronous` is the method's synchronous form, whose `demands` function returns its requirements. Their `cycle`
-    holds the phases of one round: the trainers' work, and then the server's. Memory is counted in copies of the model,
-    and each trainer may have an update waiting at the server.
+    Memory is counted in copies of the model, and each trainer may have an update waiting at the server.
     """
     assert job.rounds is not None
     assert synchronous.demands is not None

@@ -121,7 +121,7 @@ def asynchronous_variant(method: Method, *ops: Op) -> Method:
 
 
 def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
-    """Build the state machine for `peer`, one instance of a role. `plan` holds the method's settings.
+    """Build the state machine for `peer`, one instance of a role.
 
     A trainer takes its ops from the `synchronous` method's trainer. If only some layers are averaged, their names are
     added to the ops' params (`numbers`).

@@ -7,8 +7,6 @@ reconstruct it, and is sent as the changes since the previous evaluation.
 A trainer evaluates with the personalised state that it has when the call arrives. If the job has `adaptation`, the last
 evaluation also scores the model after a few steps of local fine-tuning, and includes the slots that were held out from
 training.
-
-The classes are parts of state machines.
 """
 
 from __future__ import annotations
@@ -160,8 +158,7 @@ class ServerEvaluations(Struct):
     def waiting(self, round_log: RoundLog, tasks: Mapping[int, str]) -> Waiting | None:
         """Describe the wait for answers after the last round has closed. Return None before that.
 
-        `tasks` holds the live trainers, by slot. `round_log` is the server's record of the rounds, and is `over` once
-        the job has finished or failed.
+        `tasks` holds the live trainers, by slot.
         """
         if round_log.over or not self.pending or round_log.record(round_log.rounds) is None:
             return None
@@ -196,7 +193,6 @@ class TrainerEvaluations(Struct, omit_defaults=True):
     """The names of the method's ops (`rate` is the one that evaluates), and their extra params (`numbers`)."""
     adaptation: Adaptation | UnsetType = UNSET
     rounds: int = 0
-    """The number of the job's rounds."""
     last_round: int = field(default=0, name="last")
     """The job's last round if its evaluation is special (personalised, adapted or private), and otherwise 0."""
     adapted_metrics: Metrics = field(default_factory=dict, name="adapted")

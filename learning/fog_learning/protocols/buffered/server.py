@@ -1,9 +1,6 @@
 """The server of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-In ops and round records, the field `numbers` holds the params or the metrics.
-
-A *local round* is one training of one slot, and its *base* is the model from which it begins. To *call* or *invite* a
-trainer is to send it a base and ask for an update. `descriptor.py` describes the protocol and its ops.
+`descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -560,7 +557,6 @@ class BufferServer(ServerWithChannel):
 
     @property
     def _trainer_slots(self) -> set[int]:
-        """Live slots that are not held out."""
         return {slot for slot in self.local_rounds.live if slot >= self._held_out_count}
 
     @property
@@ -696,7 +692,6 @@ class BufferServer(ServerWithChannel):
         return list(self.buffer.values())[: self.aggregating_count]
 
     def _round_record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
-        """Return the record of the round that closes with these updates."""
         pending_slots = Slots.of(
             *self.local_rounds.slots_on_time(self._oldest_allowed_version),
             *list(self.buffer)[self.aggregating_count :],

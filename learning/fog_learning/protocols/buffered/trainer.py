@@ -1,7 +1,6 @@
 """The trainer (client) of buffered asynchronous federated learning (FedBuff, Nguyen et al. 2022).
 
-A field `numbers` holds an op's params or metrics. The trainer's `channel` decides whether models and updates travel in
-full or compressed. `descriptor.py` describes the protocol and its ops.
+`descriptor.py` describes the protocol and its ops.
 """
 
 from __future__ import annotations
@@ -53,15 +52,13 @@ class BufferTrainer(TrainerWithChannel):
 
     A local round runs these ops one after another: "fetched" reconstructs the model if it is compressed, "trained"
     trains, and "encoded" computes the change to send. The trainer then waits for the next call. A repeated call gets
-    the same update, and a call for other work cancels the running op. A call's `bases` are the server's models from
-    which the update may be trained, oldest first. The call brings the last of them.
+    the same update, and a call for other work cancels the running op.
 
     The trainer only saves checkpoints if it or its channel has state. Otherwise a call is all that it needs to compute
     an update again after a crash.
     """
 
     slot: int
-    """The number of this trainer's part of the training data."""
     steps: int
     prox_mu: float = 0.0
     """The weight of FedProx's proximal term."""

@@ -80,9 +80,7 @@ class ConsensusState(Struct):
     link_weights: dict[str, float] = field(default_factory=dict, name="links")
     """The mixing weight W_ij of each neighbour, sorted by the neighbour's name."""
     iterations: int = field(default=0, name="turns")
-    """The number of iterations in the epoch."""
     iteration: int = field(default=0, name="turn")
-    """The number of iterations that are done."""
     mass: float = 0.0
     phase: Literal["idle", "pairing", "waiting", "mixing", "settled"] = "idle"
     value: Ref | None = None
@@ -128,9 +126,7 @@ class ConsensusState(Struct):
         """Start an epoch, unless it is no newer than the current one.
 
         Args:
-            epoch: The id of the epoch.
             link_weights: The mixing weight of each neighbour.
-            iterations: The number of iterations to do.
             weights: This node's trained weights.
             n: This node's example count, which is its initial mass.
             max_examples: The largest `n` of any member.
@@ -288,7 +284,6 @@ class ConsensusState(Struct):
         return [self.channel.mix_op(refs, tag, params, output_handles, is_last_iteration)]
 
     def _drop_used_shares(self) -> None:
-        """Drop the shares of the finished iteration."""
         for sender in list(self.inbox):
             later_shares = [
                 share for share in self.inbox[sender] if (share.epoch, share.iteration) > (self.epoch, self.iteration)

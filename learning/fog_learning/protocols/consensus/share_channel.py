@@ -1,8 +1,7 @@
 """How neighbours exchange their values (*shares*) in a consensus: uncompressed, or compressed by CHOCO-Gossip.
 
-In an average consensus, nodes approach the mean of their models x_i by repeatedly mixing them with their neighbours'. A
-channel decides what is sent. It holds only refs to tensors, and returns requests to run ops: one that makes the node's
-first share (`pair`), and one for each iteration (`mix`).
+A channel decides what is sent. It holds only refs to tensors, and returns requests to run ops: one that makes the
+node's first share (`pair`), and one for each iteration (`mix`).
 
 CHOCO-Gossip (Koloskova, Stich and Jaggi 2019) is used in the form that keeps three vectors. A node's *public copy* x̂_i
 is the sum of all changes q_i that it has sent. With the compressor C and the mixing weights W, one iteration is
@@ -99,7 +98,6 @@ class PublicCopies(ShareChannel):
     consensus_step: float = field(name="step")
     """The step size of the consensus, which is at most 1."""
     seed: int
-    """The seed of the next encoding."""
     public_copy: Ref | None = field(default=None, name="public")
     """x̂_i, where None stands for zero."""
     disagreement: Ref | None = field(default=None, name="pull")

@@ -39,10 +39,7 @@ MESSAGES: Final = (EvaluationRequest, EvaluationResult)
 
 
 def role(root: str) -> Role:
-    """Return the role of an evaluator that works for the role `root`.
-
-    It is not tied to a part of the training data ("free"), and `rates` marks it as the role that evaluates.
-    """
+    """Return the role of an evaluator that works for the role `root`."""
     return Role(
         EVALUATOR,
         Evaluator,

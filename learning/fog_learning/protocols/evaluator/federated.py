@@ -4,7 +4,7 @@ The root sends a model to its peers, the tasks with data, and each evaluates it 
 keep the model, so that its checkpoints stay small. A peer that leaves or does not answer is left out. Only for the
 job's final model does the root wait briefly for a peer that has left.
 
-Nothing here does I/O. Methods return the messages to send as commands.
+Nothing here does I/O.
 """
 
 from __future__ import annotations

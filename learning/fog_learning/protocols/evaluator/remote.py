@@ -102,7 +102,6 @@ class RemoteEvaluation(Struct):
         """Run one step of the root, and turn its evaluation ops into requests.
 
         After the last round the root no longer needs its timer, so this uses it for the evaluation's timeout.
-        `round_log` is the root's record of its rounds, and holds the job's evaluation settings.
         """
         in_flight = self.requests[:1]  # the request that the evaluator has been sent, if any
         commands = list[Command]()
@@ -178,7 +177,7 @@ class RemoteEvaluation(Struct):
         return True
 
     def _send_oldest_request(self) -> list[Command]:
-        """Send the oldest request. With `latest`, it makes any earlier request that is still on its way obsolete."""
+        """Send the oldest request."""
         return [Send(EVALUATOR, self.requests[0], latest=True)] if self.evaluator_is_live and self.requests else []
 
     def _finish_request(self, request: EvaluationRequest, metrics: Metrics, reason: str) -> OpCompleted:

@@ -24,9 +24,7 @@ class ContributionEstimator(Struct):
     """Holds the state of one round's valuation, from `begin` until `take_gains`."""
 
     settings: Contributions = field(name="section")
-    """The job's section `contributions`."""
     aggregation: Aggregation = field(name="rules")
-    """The rule by which the server combines updates."""
     rows: list[dict[int, int]] = field(default_factory=list)
     """For each update that is being valued, its number of examples by slot."""
     op_metrics: Metrics = field(default_factory=dict, name="values")
@@ -50,7 +48,6 @@ class ContributionEstimator(Struct):
         `evaluations` is the most evaluations of a model that the valuation takes.
 
         Args:
-            weights: A reference to the weights with which the round began.
             updates: Each update's model, and its number of examples by slot.
             examples: The weight of each update in the mean. By default it is the sum over its slots.
         """

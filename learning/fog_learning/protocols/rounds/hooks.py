@@ -48,13 +48,7 @@ class RoundHooks(NamedTuple):
         updates: Sequence[tuple[Ref, dict[int, int]]],
         examples: Sequence[int] = (),
     ) -> list[Command]:
-        """Return the command, if any, that estimates each update's contribution before the updates are averaged.
-
-        Args:
-            weights: A reference to the weights with which the round began.
-            updates: Each update's model, and its number of examples by slot.
-            examples: The weight of each update in the mean. By default it is the sum over its slots.
-        """
+        """Return the command, if any, that estimates each update's contribution before the updates are averaged."""
         return self.contributions.begin(round_number, weights, updates, examples) if self.contributions else []
 
     def on_contributions(self, metrics: Metrics) -> None:

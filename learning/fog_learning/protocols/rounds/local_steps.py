@@ -97,7 +97,7 @@ class StepChooser(Struct):
         return cls(job.budgets, job.stragglers.deadline_s) if job.method.get("local_steps") == "auto" else UNSET
 
     def set_roster(self, roster: Iterable[Peer]) -> None:
-        """Set `power` from the job's live participants. Those with a negative `slot` hold no data, and are ignored.
+        """Set `power` from the job's live participants.
 
         A node's power is estimated from the typical hardware of its tier (thing, edge, fog or cloud). Its `link`
         may override the watts of a busy core and the joules per byte.

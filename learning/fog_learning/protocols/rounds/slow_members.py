@@ -99,7 +99,6 @@ class StragglerBackoff(Struct, omit_defaults=True):
     round: int = 0
     opened_at: float = 0.0
     previous_round_s: float = field(default=0.0, name="previous_s")
-    """The duration of the previous round."""
 
     def __contains__(self, task: object) -> bool:
         """Whether the member is in backoff."""

@@ -1,7 +1,4 @@
-"""Counts the updates that an aggregating server has refused, and excludes nodes that send too many bad ones.
-
-Updates come from tasks, each of which runs on a node and may be moved to another.
-"""
+"""Counts the updates that an aggregating server has refused, and excludes nodes that send too many bad ones."""
 
 from __future__ import annotations
 

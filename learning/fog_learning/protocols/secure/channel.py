@@ -1,8 +1,7 @@
 """Both ends of secure aggregation (Bonawitz et al. 2017), as parts of the state machines of a server and its trainers.
 
-The *head* is the server or cluster aggregator that learns the sum, and its *members* are the nodes whose updates go
-into it. The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its
-update is ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
+The surrounding protocol asks the nodes to train and waits for them as usual, but a node only reports that its update is
+ready. When the round closes, the head runs an *attempt* at a secure sum among the ready nodes.
 
 The channel never sees a member's secrets, which stay in `ops.member`.
 """

@@ -2,9 +2,6 @@
 
 With `answer_head`, a trainer answers the requests of the head, the server that learns the sum. With `add_masked` and
 `unmask`, the head sums the masked updates and removes the masks.
-
-Of an op's fields, `family` is its group in telemetry, and the "plain" `engine` runs it on NumPy arrays. `log` gives it
-durable local storage, and `secrets` gives it the node's keys.
 """
 
 from __future__ import annotations

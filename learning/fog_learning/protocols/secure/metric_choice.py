@@ -1,8 +1,7 @@
 """Chooses the metrics that a secure sum may include, so that none can be traced to fewer than MIN_GROUP_SIZE members.
 
-In secure aggregation, the members (training nodes) mask their metrics along with their updates, and the aggregator
-learns only the sums. The members are divided into groups, and the masks cancel within each group, so an aggregator that
-records the masked updates can unmask each group's sum separately. The rules therefore apply to each group.
+The members are divided into groups, and the masks cancel within each group, so an aggregator that records the masked
+updates can unmask each group's sum separately. The rules therefore apply to each group.
 """
 
 from __future__ import annotations

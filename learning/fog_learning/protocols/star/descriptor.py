@@ -1,9 +1,5 @@
 """The protocol of the star, in which one server averages its trainers' models (FedAvg, McMahan et al. 2017).
 
-A learning method registers itself with a descriptor, a record of its roles, messages, computations and checks. This
-module has the parts that all methods on a star share. A method's settings, the job's `method` section, are called its
-`plan`.
-
 `local_steps: 1` gives FedSGD, and `prox_mu` > 0 gives FedProx (Li et al. 2020). A `server_optimizer` of momentum, adam
 or yogi gives FedOpt (Reddi et al. 2021), which treats the difference between the mean and the old weights as a
 gradient. `layers` averages only the named blocks of the model and leaves the others to each trainer, as generalised
@@ -97,7 +93,6 @@ from fog_learning.protocols.star.trainer_channel import CompressedTrainerChannel
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 COMPRESSION_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
-"""The additional messages of a job with compression."""
 
 SERVER: Final = Role(
     "server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",)
@@ -135,7 +130,6 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
     """Build the state machine of `peer`, which is the server, a trainer, or a separate evaluator.
 
     Args:
-        plan: The method's settings. Only the fields of StarSettings are kept, even if it is a subclass.
         ops: The trainer's ops, in place of `train` and `evaluate_local`. Here and below, UNSET marks an unused option.
     """
     plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})

@@ -1,7 +1,6 @@
 """The messages of federated averaging, between one server and its trainers.
 
-The *coded* messages are used in jobs with compression, where each trainer rebuilds a *reference model* from compressed
-changes. `fog_learning.protocols.star.descriptor` describes the protocol.
+`fog_learning.protocols.star.descriptor` describes the protocol.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The template for learning methods that average on one server and also give each node a personalised model.
 
-A `Method` record describes a method to the rest of the system. Each such method copies PERSONALISED_STAR, and fills in
-its name and its own parts. "Star" is the topology of one server and its trainers. See docs/methods/personalised.md.
+Each such method copies PERSONALISED_STAR, and fills in its name and its own parts. See docs/methods/personalised.md.
 """
 
 from __future__ import annotations

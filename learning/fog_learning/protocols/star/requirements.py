@@ -60,7 +60,6 @@ def requirements(
     """Return the requirements of the job. The tuple has one item, because a star can only run in one way.
 
     Args:
-        plan: The job's `method` section.
         slots: The number of trainers, including any that `job.held_out` excludes from training.
         passes: How many gradients of a batch each local step computes.
         keeps: Whether each trainer keeps a full personalised model.

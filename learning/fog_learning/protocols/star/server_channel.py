@@ -1,9 +1,9 @@
 """The server's end of a channel, the layer of federated averaging that sends models and receives updates.
 
-A channel is plain, compressed or secure. The server decides which trainers are called (asked for an update) and which
-updates count. The channel builds those calls, and sees every event first so that it can handle its own messages.
+The server decides which trainers are called (asked for an update) and which updates count. The channel builds those
+calls, and sees every event first so that it can handle its own messages.
 
-Like the server, a channel does no I/O. The design is explained in architecture decision record (ADR) 82.
+Like the server, a channel does no I/O.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class PlainStarServerChannel(PlainServerChannel):
         return True
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
-        """Return the command that calls one trainer. With `latest`, it replaces an earlier call that is undelivered."""
+        """Return the command that calls one trainer."""
         return Send(task, call, latest=True)
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:

@@ -30,7 +30,6 @@ def traffic_per_step(
     """Return the bytes of one round's weights in both directions, divided by its local steps.
 
     Args:
-        spec: The description of the model.
         layers: The top-level layers of the model that are sent. If it is empty, all are.
         sampled: Whether the nodes are a sample of the trainers, so that each gets its own message and no broadcast.
     """
@@ -55,8 +54,7 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of a job from the records of its closed rounds, by this module's formula and by the paper's.
 
-    `plan` is the job's `method` section, and `job.participation` is set if the job samples its trainers. `stored`, the
-    size of a stored value, is not used here, but every learning method's `traffic` function takes it.
+    `stored`, the size of a stored value, is not used here, but every learning method's `traffic` function takes it.
     """
     # `record.unchosen` is a bitmap of the trainers that a round left out.
     trainer_counts = (record.updates + int.from_bytes(record.unchosen, "big").bit_count() for record in records)

@@ -90,11 +90,7 @@ MAX_UNDO_ROUNDS: Final = MAX_SPOOLED_PER_TYPE
 
 
 class UndoEntry(Struct, frozen=True, array_like=True):
-    """The local state from before one training, which is needed to repeat that round.
-
-    `branch` is a hash of all updates that went into the round's weights. It tells apart two models of the same round,
-    which a server's crash can produce.
-    """
+    """The local state from before one training, which is needed to repeat that round."""
 
     round: int
     branch: Branch
@@ -136,7 +132,6 @@ class Trainer(TrainerWithChannel):
     late_rounds: int = 0
     """With `late_policy` "accept", how many rounds late an update may be and still count."""
     newest_round: int = field(default=0, name="newest")
-    """The newest round that the trainer has begun."""
     branch: Branch = ""
     """The branch (a hash of the model's history) of the weights from which `newest_round` began."""
     current_call: ReceivedCall | None = field(default=None, name="doing")
@@ -162,7 +157,6 @@ class Trainer(TrainerWithChannel):
     undo_log: list[UndoEntry] | UnsetType = field(default=UNSET, name="undo")
     """The latest trainings, up to and including that of `last_trained_round`."""
     last_sent_round: int = field(default=0, name="answered")
-    """The round of the last update that was sent."""
 
     @property
     def is_held_out(self) -> bool:

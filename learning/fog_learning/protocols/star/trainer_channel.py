@@ -1,9 +1,7 @@
 """A trainer's end of a channel, the layer of federated averaging that receives models and sends updates (ADR 82).
 
-A channel is plain, compressed or secure. The trainer decides which call it works on. The channel obtains that call's
-model, prepares the result for sending, and handles its own messages.
-
-Like the trainer's state machine, a channel does no I/O and only returns commands.
+The trainer decides which call it works on. The channel obtains that call's model, prepares the result for sending, and
+handles its own messages.
 """
 
 from __future__ import annotations

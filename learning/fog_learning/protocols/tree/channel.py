@@ -1,8 +1,5 @@
 """The channels through which models and updates travel inside one cluster of hierarchical averaging (ADR 82).
 
-The cluster's *head* aggregates. It opens a round by sending a *call*, a request with the model, to each *member*, which
-is a trainer or the head of a lower cluster. A member answers with its *input*, the update for the slots at or below it.
-
 Head and members are state machines, from which a channel hides compression and secure aggregation. A channel does no
 I/O. The classes here are the plain channels, and their docstrings describe the interface. The other variants are in
 `compressed.py` and `secure.py`.

@@ -1,8 +1,6 @@
 """Compresses the models and updates that travel inside one cluster of hierarchical averaging (ADR 41).
 
-The cluster's *head* opens a round by sending a Call, a request with the model, to each *member*. A member is a trainer,
-which has a slot, or the head of a lower cluster, which has only a task id. The two channels here convert messages, so
-that the state machines of head and members keep working with plain Calls.
+The two channels here convert messages, so that the state machines of head and members keep working with plain Calls.
 
 Only the root encodes models. Its *reference model* is the model that every node can rebuild from the encoded changes. A
 head sends each Call as a CodedClusterCall that carries the root's changes unaltered, and decodes its members' updates.

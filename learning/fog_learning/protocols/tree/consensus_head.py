@@ -1,11 +1,9 @@
 """Leads an average consensus, in which a cluster's members average among themselves (Hosseinalipour et al. 2020).
 
-This runs in the cluster's head, which assigns links and iterations ("turns" in job files), measures the error, and
-fetches the result. Member i holds a value y_i, initially its model times its example count, and a mass m_i,
-initially that count, so that y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links
-(see `consensus/member.py`).
+Member i holds a value y_i, initially its model times its example count, and a mass m_i, initially that count, so that
+y_i/m_i approaches the weighted mean. An *epoch* is one run with fixed members and links (see `consensus/member.py`).
 
-The methods return commands and do no I/O. The params of their ops are in `RunOp.numbers`. This op measures the error:
+This op measures the error:
 
 | op     | inputs             | params          | outputs | metrics |
 |--------|--------------------|-----------------|---------|---------|

@@ -423,11 +423,8 @@ class ClusterHead(Struct):
         """Open a round, and return the commands that call its members.
 
         Args:
-            round_number: The number of the round in this cluster.
             root_round: The round of the root that this round is part of.
             parent_lineage: The lineage of the parent's call. It is empty at the root.
-            weights: The weights from which the members start.
-            now: The job time.
             cohort: Which members take part.
             is_full_model: Whether `weights` holds all blocks of the model.
             base: A full model, for members that lack the blocks that `weights` leaves out.
@@ -469,7 +466,6 @@ class ClusterHead(Struct):
 
     @property
     def _live_called(self) -> tuple[str, ...]:
-        """The called members that are live."""
         return tuple(name for name in self.called_members if name in self.children)
 
     @property
@@ -718,7 +714,6 @@ class ClusterHead(Struct):
         return [self.intake.merge_op(self._inner_channel, self.call_state.template, tag, self.excluded_blocks)]
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
-        """Continue after an op. `event.refs` holds its output tensors, and `event.numbers` its metrics."""
         awaits_result = self.phase in ("averaging", "joining")
         match event.tag:
             case ("mean" | "joined", _, self.open_count) if awaits_result:

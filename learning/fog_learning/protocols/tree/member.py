@@ -6,9 +6,6 @@ In `vertical` mode it sends the input to the head. In `d2d` (device-to-device) m
 instead, in which they exchange *shares* (their current values) with their neighbours. Each attempt at that consensus is
 an *epoch*. At its end, each member sends the head a *sketch*, a short random projection of its value from which the
 head estimates the remaining error.
-
-A Call's *lineage* identifies the running processes of all heads from the root of the tree down, and grows when one of
-them restarts.
 """
 
 from __future__ import annotations
@@ -208,7 +205,6 @@ class ClusterMember(Struct):
         """Decide what the owner should do with a call, and record the call's lineage if it is the newest.
 
         Args:
-            call: The call that has arrived.
             current_call: The call on which the owner is working, if any.
             newest_round: The newest round that the owner has started.
 
@@ -357,7 +353,7 @@ class ClusterMember(Struct):
         return []
 
     def on_op_completed(self, event: OpCompleted, now: float) -> list[Command]:
-        """Continue after an op of the consensus. `event.numbers` holds the metrics that it measured.
+        """Continue after an op of the consensus.
 
         The first element of the tag says what the op did. "paired" made the first share from the input, "mixed" did one
         iteration, "sketched" made the sketch, and "pulled" made the slice of the result that the head has asked for.

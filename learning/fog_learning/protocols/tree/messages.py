@@ -1,9 +1,7 @@
 """The messages between the head and the members of a cluster.
 
-In `fog`, the method of hierarchical federated learning, clusters form a tree. A member of a cluster is a trainer, or
-the head of a cluster further down. The head starts a round by sending each member a `Call`. A member's *input* is what
-it contributes to that round: its trained weights, or the mean of its own cluster. The cluster averages the inputs in
-one of two modes:
+The head starts a round by sending each member a `Call`. A member's *input* is what it contributes to that round: its
+trained weights, or the mean of its own cluster. The cluster averages the inputs in one of two modes:
 
 - In `vertical` mode, every member sends its update to the head, which averages them.
 - In `d2d` (device-to-device) mode, the members report that they are ready and average among themselves

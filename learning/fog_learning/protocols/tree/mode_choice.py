@@ -100,11 +100,7 @@ def compare_modes(
     One model then goes up.
 
     Args:
-        graph: The links between the members.
-        iterations: The number of consensus iterations.
         size_bytes: The size of the weights. If it is 0, DEFAULT_MODEL_BYTES is assumed.
-        costs: The rates, latencies and energy of the links.
-        objective: The cost to minimise.
         slices: The number of parts of the result, each of which a different member sends up.
         relay: Whether in d2d mode one member receives the weights and forwards them. Otherwise each uses its own
             uplink.

@@ -1,9 +1,7 @@
 """The Call that opens a cluster's round: what it says, which members have it, and who relays its weights to whom.
 
-In hierarchical federated learning, the head of a cluster sends each member a Call with the round's starting weights. A
-member is a trainer, which holds one slot, or the head of a cluster further down the tree. To save uplink traffic, one
-member may relay the weights to the others in its site. Members are named by the ids of their tasks, and `children`
-always holds the live ones.
+To save uplink traffic, one member may relay the weights to the others in its site. Members are named by the ids of
+their tasks, and `children` always holds the live ones.
 """
 
 from __future__ import annotations
@@ -91,8 +89,7 @@ def with_random_first(names: Sequence[str], rng_seed: str) -> tuple[str, ...]:
 class CallState(Struct):
     """The head's record of its newest Call, and of how the weights reach each member.
 
-    `task_id` names the head. `round_number` is the cluster's round, and `root_round` the round of the tree's root that
-    it is part of.
+    `round_number` is the cluster's round, and `root_round` the round of the tree's root that it is part of.
     """
 
     task_id: str = field(name="me")

@@ -1,10 +1,9 @@
 """Secure aggregation (Bonawitz et al. 2017) inside one cluster of hierarchical federated learning.
 
-A channel is the object that decides how models travel between a cluster's head and its members. With the channels here,
-a trainer answers the head's Call, which opens a round, only with Ready, and keeps its update. The head then collects
-the sum of the trainers' masked updates, which counts as one input (one member's contribution) to the round. Members
-that head clusters of their own send their means as usual, through the plain or compressed channel that the secure one
-wraps. The methods do no I/O, and return commands for the caller to carry out.
+With the channels here, a trainer answers the head's Call, which opens a round, only with Ready, and keeps its update.
+The head then collects the sum of the trainers' masked updates, which counts as one input (one member's contribution) to
+the round. Members that head clusters of their own send their means as usual, through the plain or compressed channel
+that the secure one wraps.
 """
 
 from __future__ import annotations
@@ -165,11 +164,7 @@ class SecureMemberChannel(Struct):
         return self.inner.receive(event, member, now) if commands is None else commands
 
     def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
-        """Answer the call with Ready, and hold the update and its metrics back until the head asks for them masked.
-
-        Every answer echoes the call's `lineage`, which identifies the running processes of the heads above. With
-        `latest`, a newer message of the same type replaces one that has not been delivered yet.
-        """
+        """Answer the call with Ready, and hold the update and its metrics back until the head asks for them masked."""
         # `d2d` (device to device) asks the members to average among themselves, whereas in a "vertical" cluster the
         # head does the averaging. `model` is set in a compressed cluster.
         if call.d2d or call.model:

@@ -1,8 +1,7 @@
 """Tracks which trainers lie below each member of a cluster, in hierarchical federated learning.
 
-The clusters form a tree: each has a head, and a member is either a trainer or the head of a cluster further down. Heads
-and members are named by the ids of their tasks. A head uses this index to check that a member reports only data from
-its own subtree, and to tell each member which of its trainers were sampled.
+Heads and members are named by the ids of their tasks. A head uses this index to check that a member reports only data
+from its own subtree, and to tell each member which of its trainers were sampled.
 """
 
 from __future__ import annotations

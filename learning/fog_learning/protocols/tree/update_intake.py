@@ -176,11 +176,8 @@ class UpdateIntake(Struct):
 
         Args:
             channel: Builds the op, which depends on whether updates are compressed.
-            name: The sender.
-            update: Its update.
             template: A model with the tensor names and shapes that the update must have.
             running_sum: The in-process name under which the sum is stored.
-            tag: Identifies the op when its result comes back.
             excluded_blocks: The comma-separated names of the top-level layers that the update leaves out.
         """
         op, kept_model = channel.add_update_op(

@@ -1,8 +1,5 @@
 """The consensus of federated distillation: how the server combines the nodes' outputs, and how a node reads it.
 
-In federated distillation, nodes send their models' outputs instead of weights, and learn from the combination, the
-consensus. The server makes it with the ops here. Public examples are those that all nodes have.
-
 A node's update holds the tensor OUTPUTS, whose `backend.outputs` columns are the classes. It has one distribution for
 each public example of the round, or one for each label, with zeros for a label that the node lacks. In a regression it
 has the scaled predictions for each public example.

@@ -1,9 +1,5 @@
 """The ops of a node in federated distillation, in which nodes exchange model outputs instead of weights.
 
-As in FedMD (Li and Wang 2019), a node first "digests" the consensus, the combined outputs of all nodes, by training on
-it. It then "revisits" its own data. The outputs that it sends are those on public examples, which all nodes have, or
-else its mean output for each label (Jeong et al. 2018).
-
 The ops get the consensus as `weights`. A node's state, `own`, is its model's tensors. With outputs per label it has two
 more: LAST_UPDATE is the node's newest update, and LAST_UPDATE_ROUND the round of the consensus for which that was made.
 """

@@ -77,7 +77,6 @@ def ascend(
     """Take one step of dual ascent for each batch.
 
     Args:
-        loss: The job's loss.
         call: The server's `model` and `sum`, both (outputs, features), and the scalar `reach`.
         dual_state: The node's `duals` (all rows, outputs) and their `sum`, in float64. It is changed in place.
         rows: The distinct indices of the rows to work on.

@@ -9,8 +9,8 @@ and the models follow from these:
 
     W = M V,  where M = (2 coupling Ω + 2 ridge I)⁻¹.
 
-`coupling` and `ridge` are settings of the job. A call is what the server sends one node to open a round: its model, its
-sum, and the weight of its proximal term (`reach`).
+A call is what the server sends one node to open a round: its model, its sum, and the weight of its proximal term
+(`reach`).
 
 This module does not import torch.
 """

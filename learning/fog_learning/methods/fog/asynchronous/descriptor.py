@@ -63,7 +63,6 @@ def asynchronous_variant(method: Method) -> Method:
 
 
 def _synchronous_cluster_job(job: JobFile) -> JobFile:
-    """Return the synchronous job that the clusters run."""
     return replace(job, rounds=None, stated_compression=None)
 
 

@@ -1,9 +1,7 @@
 """The aggregators and trainers of asynchronous fog learning, in which a tree of clusters has a FedBuff server as root.
 
 They are the state machines of synchronous fog learning, extended so that a direct child of the root acts as a FedBuff
-client (buffered asynchronous aggregation, Nguyen et al. 2022). An aggregator is the *head* of the cluster of its
-children, the *members*, and opens a round by sending them a *call* with the weights. A *local round* is the work that a
-child of the root does for one update.
+client (buffered asynchronous aggregation, Nguyen et al. 2022).
 """
 
 from __future__ import annotations
@@ -80,8 +78,7 @@ class RootBridge(Struct):
     recent_updates: list[tuple[int, str, Slots, float | None]] = field(default_factory=list, name="made")
     """The (local round, branch, slots, consensus error) of the newest updates.
 
-    The branch is a hash that identifies the model from which the training started. The consensus error is how far the
-    members' models still differed after they had averaged among themselves.
+    The consensus error is how far the members' models still differed after they had averaged among themselves.
     """
     checkpoint_label: int = field(default=0, name="saved")
     consensus_bounds: list[float | None] | UnsetType = field(default=UNSET, name="bounds")

@@ -1,8 +1,4 @@
-"""The messages that the asynchronous server at the root of an aggregation tree receives from its children.
-
-The children of one parent form a *cluster*, and are its *members*. A member is a trainer or aggregates a subtree of
-trainers. A *local round* is the work that a member does for one update.
-"""
+"""The messages that the asynchronous server at the root of an aggregation tree receives from its children."""
 
 from __future__ import annotations
 

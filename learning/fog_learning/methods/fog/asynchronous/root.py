@@ -1,8 +1,4 @@
-"""The root of asynchronous fog learning: a FedBuff server (Nguyen et al. 2022) at the top of a tree of clusters.
-
-Its children, the *members* of its cluster, are trainers or the *heads* that aggregate lower clusters. The root sends a
-member a *call* with a version of the model, which starts a *local round*, the member's work for one update.
-"""
+"""The root of asynchronous fog learning: a FedBuff server (Nguyen et al. 2022) at the top of a tree of clusters."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Plays the episodes of a round of multi-agent Q-learning, in parallel and step by step.
 
-This code runs for the world, the participant of the job that owns the environment. Each agent's network runs on another
-node, and is known by its number, its slot. The mixer is the participant that combines the agents' values. Exploring
-episodes fill the replay buffers, and evaluation episodes ("rated") give the reported return.
+This code runs for the world, the participant of the job that owns the environment. Exploring episodes fill the replay
+buffers, and evaluation episodes ("rated") give the reported return.
 
 The ops pass their WorldState on as `playing`. This module does not import torch.
 """

@@ -1,9 +1,8 @@
 """An agent's computations in multi-agent learning: deep Q-learning with a target network (Mnih et al. 2015).
 
 The job's model gives one value for each action. Networks compute on the CPU, and a user's custom module runs in
-evaluation mode. With value decomposition (VDN) and QMIX, another participant, the mixer, combines the agents' values
-and returns dloss/dq. An agent's slot is its number in the team. In shapes, B is the batch size, q is the value of the
-chosen action, and q' are the target network's values for the next observation.
+evaluation mode. In shapes, B is the batch size, q is the value of the chosen action, and q' are the target network's
+values for the next observation.
 
 The input `argument` is the content of a received message, and the output `result` is that of the answer.
 """
@@ -78,10 +77,7 @@ class QNetwork:
 
 
 class AgentUpdateSession(UpdateSession):
-    """An agent's updates in one round. It takes the params of UpdateSession, and the agent's `slot`.
-
-    `plan` has the method's settings. `backend.models.untrained` names the tensors that the optimiser leaves alone.
-    """
+    """An agent's updates in one round. It takes the params of UpdateSession, and the agent's `slot`."""
 
     def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
         super().__init__(backend, inputs, params, backend.models.untrained)

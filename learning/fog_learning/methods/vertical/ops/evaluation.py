@@ -1,9 +1,4 @@
-"""Evaluates a model of vertical federated learning, and measures each source's contribution to it.
-
-Each source is a node that sees one part (its view) of the same examples. It runs a branch, its own copy of the model's
-first layers, whose outputs are its features `z`. Segments run the shared layers after them, and segment 0 may begin
-with a junction layer, a linear layer with one group of columns for each source.
-"""
+"""Evaluates a model of vertical federated learning, and measures each source's contribution to it."""
 
 from __future__ import annotations
 
@@ -80,8 +75,6 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 @dataclass(slots=True)
 class _EvaluationBatches:
-    """Examples by which a model is evaluated, in batches."""
-
     features: list[dict[int, Tensor]]
     """The features of each batch, by slot."""
     targets: list[Tensor]

@@ -1,12 +1,8 @@
 """The ops of vertical federated learning, in which several sources see the same examples.
 
-Each source has its own copy of the model's first blocks of layers, called its branch. The branches' outputs are joined,
-by concatenation or by a junction layer, a linear layer with one group of columns for each source. The remaining blocks
-are shared, in one or more segments. Each node does its part of the forward and backward pass and takes one optimiser
-step on its parameters, which together is one step of the full network. Only a codec in the job's setting `method.wire`
-loses precision.
+Each node does its part of the forward and backward pass and takes one optimiser step on its parameters, which together
+is one step of the full network. Only a codec in the job's setting `method.wire` loses precision.
 
-An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
 Among those names, `rows` holds the ids and labels of examples, `held` means held out, and `opt` is the optimiser state.
 In shapes, B is the batch size, R the number of examples, and Z the shape of an example's activations z at a cut. A spec
 with a `factory` describes a user's custom torch module instead of a built-in model.
@@ -206,7 +202,7 @@ def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def _labelled_examples(backend: TensorBackend, slot: int) -> Weights:
-    """Return the ids and labels of the slot's examples. `Weights` is a dict of any tensors, not only of parameters."""
+    """Return the ids and labels of the slot's examples."""
     ids = backend.rows.ids(slot)
     index, _ = backend.rows.find_by_ids(slot, ids.numpy())
     rows = backend.rows.train(slot)

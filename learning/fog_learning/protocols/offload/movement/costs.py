@@ -1,11 +1,7 @@
 """Price the processing and sending of training rows, and name the metrics that report those costs.
 
-In network-aware learning (Tu et al. 2020), trainers send rows to nodes that process them more cheaply, following a
-plan. A "flow" is the rows that one trainer sends to another. A round's metrics include `cost/COMPONENT`,
-`plan/COMPONENT` and `rows/I.J`.
-
-`Prices` gives the price of a second (`latency`), a joule (`energy`) and a megabyte (`bytes`). A `NodeLink` describes a
-node as well as its link: `core_w` is the power of a busy core in watts, and `byte_j` the joules to transfer a byte.
+A "flow" is the rows that one trainer sends to another. A round's metrics include `cost/COMPONENT`, `plan/COMPONENT` and
+`rows/I.J`.
 """
 
 from __future__ import annotations

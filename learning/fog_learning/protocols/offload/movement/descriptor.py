@@ -1,8 +1,6 @@
 """What a training method declares to support network-aware learning (Tu et al. 2020).
 
-Training rows arrive at the trainers in intervals, several to a round. A planner decides which of them are processed
-where they arrive, sent to a cheaper node, or discarded. This module has the job key `method.movement`, its checks, and
-the messages and ops that the method needs.
+This module has the job key `method.movement`, its checks, and the messages and ops that the method needs.
 """
 
 from __future__ import annotations

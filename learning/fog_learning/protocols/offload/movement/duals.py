@@ -3,11 +3,6 @@
 The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. The prices bound how much
 cheaper than a given plan any other can be.
 
-There are n nodes, L links and T time intervals. A point (one example) is processed where it arrives, sent over a link
-and processed one interval later, or discarded. So processing needs one extra interval, T+1 in all. A node's load G is
-the number of points that it processes in an interval. Points "carried over" were sent before interval 0.
-The "error cost" prices lost accuracy, and in its `sqrt` form is f (G+1)^(-1/2) for each node and interval.
-
 The flow network's vertices are one source for each interval and node, then one processing vertex for each, and last the
 sink. An arc runs from its tail to its head.
 """

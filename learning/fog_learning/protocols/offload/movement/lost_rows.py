@@ -1,8 +1,7 @@
 """The server's record of which moved training rows each trainer has used, so that each is processed exactly once.
 
 In network-aware learning (Tu et al. 2020), the trainer at which rows arrive, their owner, may send them to another
-trainer. When the server declares that receiver lost, the owners need to know which rows to take back. A "portion"
-(`RowPortion`) is a group of sent rows that are processed in one round. An update "counts" if the server aggregates it.
+trainer. When the server declares that receiver lost, the owners need to know which rows to take back.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Express the choice of which node processes which training data as a min-cost flow.
 
-The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. There are n nodes
-(machines), L links and T time intervals. One extra interval takes the points that were sent in the last. A point (one
-example) is processed where it arrives, sent over a link and processed one interval later, or discarded, and a plan says
-how many points go each way. A node's load G is the number of points that it processes in an interval. Points "carried
-over" were sent before interval 0. Square brackets give array shapes.
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it.
 
 Each point takes one of these paths from its source, interval t at node i, to the sink:
 

@@ -1,8 +1,5 @@
 """The planner of network-aware learning (Tu et al. 2020), which decides where training rows are processed.
 
-Rows arrive at the trainers in intervals, several to a round, and may be sent to cheaper nodes or discarded. The job's
-other participants have slot -1.
-
 The optimisation is done by an op.
 """
 
@@ -54,7 +51,6 @@ class FlowPlanner(Machine):
     prices: Prices
     """What a second, a joule and a megabyte of traffic cost."""
     intervals: int
-    """The number of intervals in a round."""
     trainers: dict[int, Peer] = field(default_factory=dict)
     """The live trainer of each slot."""
     reports: dict[int, RowReport] = field(default_factory=dict)

@@ -1,8 +1,7 @@
 """Work out from the trainers' measurements where their training rows should be processed.
 
-This is the planning step of network-aware learning (Tu et al. 2020). Rows arrive at the trainers in intervals, and each
-is processed there, sent to a cheaper node or discarded. A "flow" is the fraction of its rows that a trainer sends to
-another.
+This is the planning step of network-aware learning (Tu et al. 2020). A "flow" is the fraction of its rows that a
+trainer sends to another.
 """
 
 from __future__ import annotations

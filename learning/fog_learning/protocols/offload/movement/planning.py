@@ -1,8 +1,6 @@
 """Find the cheapest plan for which node processes which training data, by min-cost flow.
 
-The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it. A "point" is one training
-example, which is processed where it arrives, sent over a link to another node, or discarded. A node's load G is the
-number of points that it processes in a time interval, not counting those "carried over" from before the first one.
+The problem is that of network-aware learning (Tu et al. 2020), and `problem.py` defines it.
 
 The "error cost" prices lost accuracy. It is either `linear` in the discarded points, or proportional to (G+1)^(-1/2)
 (`sqrt`). A flow network approximates that convex curve by chords between chosen loads, the breakpoints.

@@ -60,7 +60,6 @@ class MovementProblem:
     each interval.
     """
     error: ErrorCost = "linear"
-    """The formula of the error cost."""
 
     @property
     def intervals(self) -> int:

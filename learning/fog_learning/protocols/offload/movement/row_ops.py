@@ -1,7 +1,6 @@
 """Distribute a trainer's arriving training rows, and train on its own rows and those that it is sent.
 
-These are the trainer's ops in network-aware learning (Tu et al. 2020). It takes named `inputs` and scalar `params`, and
-returns outputs and metrics. `Weights` is any dict of named tensors.
+These are the trainer's ops in network-aware learning (Tu et al. 2020).
 
 Each round has several intervals, which are counted from 1 over the whole job. A row that arrives in interval t is
 processed in t, or discarded, or sent to another trainer, which processes it from t+1 on. The ops exchange these values:

@@ -4,7 +4,7 @@ Each round is divided into intervals, in which new rows arrive at a trainer, the
 fractions of them (`flows`) to send to cheaper nodes or to discard. A "transfer" holds the rows that an owner sends to
 one receiver in one round. A "portion" is the part of a transfer that is processed in one round.
 
-A trainer also has a slot, and other tasks have slot -1. Nothing here does I/O.
+Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -129,7 +129,6 @@ class RowQueue(Struct):
 
     slot: int
     intervals: int
-    """The number of intervals in a round."""
     rounds: int
     """The number of rounds in the job. No rows are sent in the last one."""
     prices: Prices
@@ -169,13 +168,11 @@ class RowQueue(Struct):
     links: dict[int, NodeLink] = field(default_factory=dict)
     """The network link of each slot's node."""
     discard_price: float = field(default=0.0, name="discard")
-    """Price of a discarded row."""
     planned_costs: tuple[float, ...] = field(default=(), name="expected")
     """The planned cost of an arriving row, from `FlowPlan.planned_costs`."""
     cost_metrics: Metrics = field(default_factory=dict, name="spent")
     """How many rows the newest round sent and discarded, and what its rows cost."""
     round_number: int = field(default=0, name="number")
-    """The round that is being trained."""
     interval: int = 0
     weights: Ref | None = None
     opt: Ref | None = None

@@ -1,8 +1,6 @@
 """Integer min-cost flow solvers: OR-tools, or scipy's HiGHS where OR-tools is missing.
 
-They solve the flow network that decides which node processes which training example ("point"). In a `FlowNetwork`, each
-arc runs from its tail to its head, and all costs are multiples of `cost_unit`. A "rough" network has a much larger
-unit, and is faster to solve.
+They solve the flow network that decides which node processes which training example ("point").
 
 HiGHS is reached through scipy because the package highspy cannot be imported together with OR-tools.
 """
@@ -73,7 +71,6 @@ def solve_with_ortools(network: FlowNetwork) -> Integers:
 
 
 def _push_relabel(network: FlowNetwork, costs: Floats, supplies: Integers) -> Integers:
-    """Return the minimum-cost flows for these costs and supplies."""
     from ortools.graph.python import min_cost_flow
 
     solver = min_cost_flow.SimpleMinCostFlow()

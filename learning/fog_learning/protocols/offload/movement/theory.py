@@ -1,10 +1,4 @@
-"""Theorems 2 to 6 of Tu et al. 2020, "Network-Aware Optimization of Distributed Learning for Fog Computing".
-
-Points arrive at the nodes in each time interval, and each is processed there, sent over a link and processed by a
-neighbour in the next interval, or discarded. The "error cost" prices the accuracy that is lost, and in its linear form
-is a fixed cost for each discarded point. A `MovementProblem` holds the arrivals, costs and capacities as arrays indexed
-by [interval, node] or [interval, link].
-"""
+"""Theorems 2 to 6 of Tu et al. 2020, "Network-Aware Optimization of Distributed Learning for Fog Computing"."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """What a training method declares so that its nodes may share some of their rows (`data.shared`).
 
-Each trainer sends a sample of its rows to the keeper, an extra participant of the job that passes them on to the other
-trainers. That helps when the nodes' data differs (Zhao et al. 2018). This module lists the messages, the ops, the
-keeper's role, and the checks of the job's settings.
+This module lists the messages, the ops, the keeper's role, and the checks of the job's settings.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The keeper, which collects samples of the trainers' rows and passes them on to all.
 
-Such shared data helps when the nodes' data differs (`data.shared`; Zhao et al. 2018). The keeper sees other nodes'
-rows, so it runs only on a node that has the right to see them. The job's other participants have slot -1.
+The keeper sees other nodes' rows, so it runs only on a node that has the right to see them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The messages of row sharing, in which each trainer gives a sample of its training rows to the others.
 
-Each trainer sends its sample to one participant, the keeper, which merges the samples and passes them on. A trainer is
-the *owner* of the rows in its sample. The runtime passes on a `RowMessage` only with the nodes' consent, and a
-`ForwardedRowMessage` only if the rows' owners consent too.
+A trainer is the *owner* of the rows in its sample. The runtime passes on a `RowMessage` only with the nodes' consent,
+and a `ForwardedRowMessage` only if the rows' owners consent too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The tensor computations of row sharing, in which each node gives a sample of its training rows to the others.
 
-The ops draw a node's sample, validate received samples, and merge samples into the sets that nodes train on. A node is
-the *owner* of the rows in its sample.
+The ops draw a node's sample, validate received samples, and merge samples into the sets that nodes train on.
 
 Shared rows travel as a dict of tensors, in which `3.x` and `3.y` are the inputs and targets from slot 3 (see
 `fog_learning.training.packed_rows`). `labels` is a dict with the int64 tensor `counts`, which says how many rows of
@@ -101,11 +100,6 @@ def share_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def _sharing_settings(backend: TensorBackend) -> Any:
-    """Return the job's section `data.shared`.
-
-    Its `part` is the fraction of each node's rows to share, `most_mb` limits the size of all samples together, and `to`
-    says whether a node receives "all" classes or only those that it is "lacking".
-    """
     shared = backend.job.data.shared
     if shared is None:
         raise OpError("the job shares no rows: it does not set data.shared")

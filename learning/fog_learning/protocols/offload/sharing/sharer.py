@@ -1,7 +1,7 @@
 """The trainer's side of row sharing, in which each trainer gives a sample of its training rows to the others.
 
-The samples pass through the keeper, a task that merges them. An op's result comes back with the tag of its request:
-"sampled" for drawing the sample, and "looked at" for validating received rows.
+An op's result comes back with the tag of its request: "sampled" for drawing the sample, and "looked at" for validating
+received rows.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ class SampleSharer(Struct):
     """
 
     slot: int
-    """The number of this trainer's part of the training data."""
     keeper: str = ""
     keeper_view: int = field(default=0, name="since")
     """The version of the job's assignment of tasks to nodes in which the keeper got its node (`Peer.since`). It changes

@@ -1,9 +1,8 @@
 """A training node's side of secure aggregation (Bonawitz et al. 2017), and the only code that sees its secrets.
 
-The node is a *member* of a group that masks together, and is identified by its slot number. The *head*, the server that
-learns the sum, sends four requests in each *attempt* at a sum: for public keys, for encrypted Shamir shares, for the
-masked update, and for the shares that unmask the sum (see `secure.messages`). The member's state machine passes each to
-the op `answer_head`.
+The *head*, the server that learns the sum, sends four requests in each *attempt* at a sum: for public keys, for
+encrypted Shamir shares, for the masked update, and for the shares that unmask the sum (see `secure.messages`). The
+member's state machine passes each to the op `answer_head`.
 
 The secrets are stored in a TaskLog, numbered entries on this node's disk that are never rolled back. That upholds two
 rules that make crashes safe (ADR 66): an answer is on disk before it is sent, and a repeated request gets the same
