@@ -188,6 +188,50 @@ def test_the_quality_of_a_product_does_not_hide_its_readings(tmp_path):
     assert not replayed.features["width"].missing.any()
 
 
+@pytest.mark.parametrize("suffix", ["status", "state", "stage", "on"])
+def test_the_readings_of_a_machine_that_stands_are_kept(tmp_path, suffix):
+    header = "time," + ",".join(f"{tag},{tag}_{suffix}" for tag in LEVELS)
+    for columns in trained_and_replayed(write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{ok:d}"))):
+        assert columns.features["FT1"].values[OUTAGE].tolist() == [0] * len(OUTAGE)
+
+
+def test_a_setpoint_of_192_is_no_code_of_opc(tmp_path):
+    header = "time," + ",".join(f"{tag},{tag}_sp" for tag in LEVELS)
+    for columns in trained_and_replayed(
+        write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{192 if ok else 180}"))
+    ):
+        assert not columns.features["FT1"].missing.any()
+
+
+@pytest.mark.parametrize("header", ["time,parts,good_parts", "time,air,air_quality"])
+def test_a_count_or_a_grade_is_a_quantity(tmp_path, header):
+    lines = [f"{START + timedelta(minutes=at)},{at % 6 * (1 + at % 5)},{at % 6}" for at in range(MINUTES)]
+    for columns in trained_and_replayed(write(tmp_path, header, lines)):
+        assert {*columns.features} == {*header.split(",")[1:]}
+        assert not any(column.missing.any() for column in columns.features.values())
+
+
+@pytest.mark.parametrize(
+    ("name", "usual", "other", "factor"),
+    [("auto", 1, 0, 1), ("running", 1, 0, 0), ("auftrag", 2026031601, 2026031602, 1)],
+)
+def test_a_setting_beside_a_long_table_hides_no_reading(tmp_path, name, usual, other, factor):
+    lines = [
+        f"{START + timedelta(minutes=at)},{tag},"
+        + (f"{value(at, tag) * factor},{other}" if at in OUTAGE else f"{value(at, tag)},{usual}")
+        for at in range(MINUTES)
+        for tag in LEVELS
+    ]
+    for columns in trained_and_replayed(write(tmp_path, f"time,tag,value,{name}", lines)):
+        assert columns.features["FT1"].values[OUTAGE].tolist() == [value(at, "FT1") * factor for at in OUTAGE]
+
+
+def test_machines_with_a_second_quantity_of_few_numbers_stay_machines(tmp_path):
+    lines = long_lines(lambda time, tag, reading, ok: f"{time},{tag},{reading},{time.minute % 7}")
+    for columns in trained_and_replayed(write(tmp_path, "time,ort,lux,people", lines)):
+        assert (columns.group.words, {*columns.features}) == ((*LEVELS,), {"lux", "people"})
+
+
 @pytest.mark.parametrize("time_of", [epoch, *(lambda t, u=1000**n: epoch(t, u) for n in (1, 2, 3)), days])
 @pytest.mark.parametrize("name", ["t_stamp", "Zeitpunkt"])
 def test_numbers_are_read_as_times(tmp_path, name, time_of):
@@ -299,6 +343,15 @@ def test_no_row_is_lost_at_the_end_of_summer_time(tmp_path, order):
         assert columns.features["FT1"].values[rows].tolist() == [value(at, "FT1") for at in range(MINUTES)]
         assert [format_time(columns.time, row) for row in rows] == [time.isoformat() for time in clock]
         assert len(columns.series.runs) == 1
+
+
+@pytest.mark.parametrize(("start", "step"), [(START, 30), (datetime(2026, 10, 25), 1)])
+def test_two_swapped_rows_do_not_put_the_clock_back(tmp_path, start, step):
+    lines = [f"{start + timedelta(minutes=at * step)},{at}" for at in [*range(100), 101, 100, *range(102, MINUTES)]]
+    options = LoadOptions(features=("a",), labelled=False)
+    columns = read(write(tmp_path, "t,a", lines), options, Windowing(4, 1, "t"), "prediction")
+    assert columns.features["a"].values[columns.series.rows].tolist() == [*range(MINUTES)]
+    assert len(columns.series.runs) == 1
 
 
 def test_nothing_is_held_through_the_hour_that_spring_skips(tmp_path):

@@ -287,7 +287,7 @@ class _SeriesReader:
             rows_by_name, group = long_table.by_machine(rows_by_name, pairs, table.rows)
         rows_by_name |= {feature: rows_by_name[name] for name, feature in self._matches(rows_by_name).items()}
         numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
-        absent = [repr(name) for name in self.options.features if name not in numeric and name not in rows_by_name]
+        absent = [repr(name) for name in self.options.features if name not in rows_by_name]
         if absent and self.purpose == "prediction" and not self.keeps_missing:
             raise DataError(
                 f"{self.location} has no readings of {format_column_names(absent)}, on which the model was trained; "

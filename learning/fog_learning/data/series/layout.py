@@ -76,7 +76,13 @@ def find_layout(columns: Mapping[str, Column], times: Array, groups: Array | Non
             continue
         marks = [other for other in others if bad_readings(other, columns[other], numbers[value], codes[name]).any()]
         machines = [other for other in others if other in readings or (other in keys and other not in numbers)]
-        series = joined([groups, *(codes[other] for other in machines if other not in (value, *marks))])
+        machines = [other for other in machines if other not in (value, *marks)]
+        series = joined([groups, *(codes[other] for other in machines)])
+        has_further_quantity = any(
+            len(_own_readings(numbers[other], numbers[value])) for other in {*machines} & {*readings}
+        )
+        if has_further_quantity and not names_tags(name) and not has_repeats(times, joined([groups, codes[name]])):
+            continue
         tags = columns[name].words or [str(each) for each in range(sizes[name])]
         has_marks = bool(marks) or any(map(names_quality, columns))
         if _take_turns(codes[name], series, times) and _are_quantities(
@@ -106,9 +112,14 @@ def _is_bookkeeping(name: str, values: Array, times: Array) -> bool:
     return bool(rises or names_quality(name) or _BOOKKEEPING_NAME.fullmatch(split_words(name)))
 
 
+def _own_readings(other: Array, values: Array) -> Array:
+    """Some historians copy the values into another column, or keep whole ones apart."""
+    return np.asarray(other[abs(other - values) > 1e-4 * abs(values)])
+
+
 def _measures_more(other: Array, values: Array) -> bool:
-    """Whether a column has readings of its own. Some historians copy the values, or keep whole ones apart."""
-    own = other[abs(other - values) > 1e-4 * abs(values)]
+    """Whether a column has readings of its own that are too fine for codes or the numbers of machines."""
+    own = _own_readings(other, values)
     return not _is_whole(own) or len(np.unique(own)) > MAX_MARKS
 
 

@@ -101,8 +101,8 @@ def build_series(
     notes = []
     groups = np.zeros(table.rows, np.int64) if group is None else _group_ranks(group.words)[group.values]
     rows = rows[np.argsort(groups[rows], kind="stable")]
-    original_time = time
-    if time is not None and original_time is not None:  # the second test is only for the type checker
+    if time is not None:
+        original_time = time
         changes = undo_clock_changes(table, time, groups)
         time = replace(time, values=changes.times)
         notes += changes.notes
@@ -137,11 +137,9 @@ def build_series(
         contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group might belong to any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
     edges = np.concatenate([[0], np.flatnonzero(~contiguous) + 1, [len(rows)]])
-    if len(rows):
-        run_starts, run_ends = edges[:-1], edges[1:]
-        runs = np.stack([run_starts, run_ends], axis=1)[usable[rows[run_starts]]]
-    else:
-        runs = np.empty((0, 2), np.int64)
+    runs = (
+        np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
+    )
     if time is not None and period:
         # Check only the runs that hold a window, and have enough rows to measure a rate.
         long_runs = runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)]
@@ -208,6 +206,9 @@ def undo_clock_changes(table: Table, time: Column, groups: Array, quantities: Ar
     is_jump = is_night & (steps > -HOUR_S) & ((steps < 0) | (is_hour_short & (steps != 0)))
     # A step back by just an hour in the middle of a log counts on whatever date.
     is_jump |= (steps < 0) & (abs(steps + HOUR_S - period) <= period / 2) & (times[1:] > times[0])
+    # Two rows that have changed places make a long step, a step back, and a long one again.
+    is_double = abs(steps - 2 * period) <= period / 4
+    is_jump[1:-1] &= ~(is_double[:-2] & is_double[2:] & (abs(steps[1:-1] + period) <= period / 4))
     if disorder := np.count_nonzero((steps < 0) & ~is_jump):
         is_jump &= is_hour_short & (100 * disorder < len(steps))
     is_twin = is_night & (steps == 0) & (2 * np.count_nonzero(is_night & (steps == 0)) > np.count_nonzero(steps == 0))
