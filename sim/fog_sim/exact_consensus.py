@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from fog_common.errors import OpError
+from fog_common.grouping import drop_oldest
 from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
 
@@ -63,8 +64,7 @@ class ExactBackend(TorchBackend):
         self._measured[digest] = full_value
         # Keep at least one value for each node with data (`roster_size`).
         max_values = max(self.roster_size, MEASURED_BYTES // max(1, full_value["sketch"].nbytes))
-        while len(self._measured) > max_values:
-            del self._measured[next(iter(self._measured))]
+        drop_oldest(self._measured, keep=max_values)
         return full_value
 
     def _sketch_digest(self, sketch: Any) -> bytes:

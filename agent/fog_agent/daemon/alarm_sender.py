@@ -10,6 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_agent.shared.alarm_clock import AlarmClock
+from fog_common.grouping import drop_oldest
 from fog_common.wire.serving.alarms import (
     MAX_EPISODES,
     METERED_REPORT_EVERY_S,
@@ -66,8 +67,7 @@ class AlarmSender:
                 del self._ongoing[subject]
             self._has_changed = True
             self._is_urgent |= episode.revision == 1
-            if len(self._pending) > MAX_PENDING_EPISODES:
-                del self._pending[next(iter(self._pending))]
+            drop_oldest(self._pending, keep=MAX_PENDING_EPISODES)
 
     def on_connected(self) -> None:
         self._is_urgent, self._retry_s = True, FIRST_RETRY_S

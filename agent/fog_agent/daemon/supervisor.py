@@ -27,6 +27,7 @@ from fog_agent.daemon.supervised_job import (
 )
 from fog_agent.shared.policy import Policy, with_needed_files
 from fog_agent.shared.traffic_budget import DayUsage
+from fog_common.grouping import drop_oldest
 from fog_common.wire.clocks import earliest
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.serving.deployment import FileState, StoredFile
@@ -84,8 +85,7 @@ class PolicyEnforcer:
         total_bytes = state.sent.payload + state.received.payload
         self._daily_usage["bytes"] += max(0, total_bytes - self._last_bytes_by_worker.pop(worker, 0))
         self._last_bytes_by_worker[worker] = total_bytes
-        if len(self._last_bytes_by_worker) > MAX_TRACKED_WORKERS:
-            del self._last_bytes_by_worker[next(iter(self._last_bytes_by_worker))]  # the least recent
+        drop_oldest(self._last_bytes_by_worker, keep=MAX_TRACKED_WORKERS)
 
     def on_fetched(self, now: float, size_bytes: int) -> None:
         """Count downloaded bytes. Like a worker, a download begins a day."""

@@ -30,6 +30,7 @@ from msgspec import Struct
 
 from fog_common.crypto.cipher import NONCE_BYTES, TAG_BYTES, Cipher, Primitives
 from fog_common.errors import WireError
+from fog_common.grouping import drop_oldest
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.topics import SESSION_SEPARATOR, Route
 from fog_common.wire.types import CipherName
@@ -113,8 +114,7 @@ class Sealer:
             self._known_keys[current_key.key_id] = (current_key, old_key_valid_until)
         self._sending_key = (key, _CIPHERS.index(cipher))
         self._known_keys[key.key_id] = (key, math.inf)
-        if len(self._known_keys) > MAX_KNOWN_KEYS:
-            del self._known_keys[next(iter(self._known_keys))]
+        drop_oldest(self._known_keys, keep=MAX_KNOWN_KEYS)
 
     @property
     def has_key(self) -> bool:

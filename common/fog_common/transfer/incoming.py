@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.buffers import is_large
+from fog_common.grouping import drop_oldest
 from fog_common.transfer.assembly import BlobAssembly
 from fog_common.transfer.frames import (
     BUSY,
@@ -89,8 +90,7 @@ class ResumableBlobs:
             return
         self._entries[digest] = (blob, self._received_bytes + min(held_bytes, MAX_OVERLAP_BYTES))
         self._next_eviction_bytes = 0  # makes `record_received` compute it again
-        if len(self._entries) > MAX_ENTRIES:
-            del self._entries[next(iter(self._entries))]
+        drop_oldest(self._entries, keep=MAX_ENTRIES)
 
     def take(self, digest: str, size_bytes: int) -> BlobAssembly | memoryview | None:
         """Remove and return what has arrived of the blob with this digest and size, or None."""
@@ -371,8 +371,7 @@ class IncomingPeer:
         self.finished_blobs.pop(number, None)  # reinserted as the newest entry, since the oldest is forgotten first
         self.finished_blobs[number] = chunks
         self.changed_blobs[number] = None
-        if len(self.finished_blobs) > MAX_REMEMBERED_BLOBS:
-            del self.finished_blobs[next(iter(self.finished_blobs))]
+        drop_oldest(self.finished_blobs, keep=MAX_REMEMBERED_BLOBS)
 
     def drop_message(self, stream: str, seq: int) -> None:
         """Drop a pending message. What has arrived of its blobs is kept, so that a later transfer can resume."""

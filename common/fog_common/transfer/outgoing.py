@@ -16,6 +16,7 @@ from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
 from fog_common.buffers import record_bytes_read
+from fog_common.grouping import drop_oldest
 from fog_common.transfer.crc import crc32
 from fog_common.transfer.frame_sizes import slower_rate, window_frames
 from fog_common.transfer.frames import CHUNK_HEADER_BYTES, Chunk, ManifestEntry, encode_chunk
@@ -77,8 +78,7 @@ class PeerInfo:
     def remember_blob(self, digest: str) -> None:
         self.known_blobs.pop(digest, None)
         self.known_blobs[digest] = None
-        if len(self.known_blobs) > MAX_KNOWN_BLOBS:
-            del self.known_blobs[next(iter(self.known_blobs))]
+        drop_oldest(self.known_blobs, keep=MAX_KNOWN_BLOBS)
 
 
 class OutgoingBlob:

@@ -19,6 +19,7 @@ from fog_common.files.digest_check import DigestCheck
 from fog_common.files.sealed_chunks import ChunkOpener, ChunkPolicy, ChunkSealer
 from fog_common.files.sender import ChunkSender
 from fog_common.files.store import FileStore, digest_from_name
+from fog_common.grouping import drop_oldest
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.clocks import earliest
@@ -179,8 +180,7 @@ class StoredFiles:
             )
         self._readers.pop(peer, None)
         self._readers[peer] = FileGrant((digest,), operator)
-        if len(self._readers) > MAX_READERS:
-            del self._readers[next(iter(self._readers))]
+        drop_oldest(self._readers, keep=MAX_READERS)
         return StoredFile(digest, size)
 
     def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: CertificateHolder | None) -> UploadState:

@@ -20,6 +20,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.grouping import drop_oldest
 from fog_common.ids import CLOUD_SITE
 from fog_common.sealing.signed_tables import fields_digest, signed_fields
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, PAUSED, PLACED_STATES
@@ -252,8 +253,7 @@ class DesiredStateTracker:
     def record_ended(self, job: str, submitted_at: float) -> None:
         """Remember that a job outside the job table has ended, so that the nodes that report it give it up."""
         self.ended_jobs[job, submitted_at] = None
-        if len(self.ended_jobs) > MAX_ENDED_JOBS:
-            del self.ended_jobs[next(iter(self.ended_jobs))]
+        drop_oldest(self.ended_jobs, keep=MAX_ENDED_JOBS)
 
     def record_stored_tables(
         self, node: Node, stored_tables: Iterable[RetainedJob], workers: Iterable[WorkerState]

@@ -13,6 +13,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
+from fog_common.grouping import drop_oldest
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import Export
 from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, JournalTables
@@ -85,8 +86,7 @@ class CheckQueue:
             may_retry = outcome.verdict == "unknown" and check.number != 0 and not check.cuts_again
             expires_at = now + RETRY_S if may_retry else inf
             self._failures[check.subject] = (outcome.reason, expires_at)
-            if len(self._failures) > MAX_REMEMBERED_FAILURES:
-                del self._failures[next(iter(self._failures))]
+            drop_oldest(self._failures, keep=MAX_REMEMBERED_FAILURES)
 
     def start_next(self) -> None:
         """Start the first check unless it is running.

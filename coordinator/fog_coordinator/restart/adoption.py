@@ -30,6 +30,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
+from fog_common.grouping import drop_oldest
 from fog_common.runtime.machine import Peer
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, PAUSED, PREPARING, RUNNING, UNKNOWN
 from fog_common.wire.control.messages import DesiredJob, Identify, Placement
@@ -482,8 +483,7 @@ def _remember(cache: dict[K, V], key: K, value: V) -> None:
     """Store a value in a cache that keeps the last `MAX_REMEMBERED` items."""
     cache.pop(key, None)
     cache[key] = value
-    if len(cache) > MAX_REMEMBERED:
-        del cache[next(iter(cache))]
+    drop_oldest(cache, keep=MAX_REMEMBERED)
 
 
 def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) -> None:

@@ -10,6 +10,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_common.grouping import drop_oldest
+
 MAX_SENDERS: Final = 4096
 """The number of users that are remembered. Beyond it, the one whose last refusal is oldest is forgotten."""
 QUARANTINE_AFTER_FAULTS: Final = 3
@@ -35,8 +37,7 @@ class RefusedSenders:
 
     def record_refusal(self, name: str, reason: str) -> None:
         sender = self._senders[name] = self._senders.pop(name, None) or SenderRecord()  # the newest is the last
-        if len(self._senders) > MAX_SENDERS:
-            del self._senders[next(iter(self._senders))]
+        drop_oldest(self._senders, keep=MAX_SENDERS)
         sender.refused_count += 1
         sender.last_reason = reason
 

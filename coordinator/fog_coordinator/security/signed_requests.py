@@ -18,6 +18,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import Refused, WireError
+from fog_common.grouping import drop_oldest
 from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
 from fog_common.identity.signed_requests import StampedReply, is_signed_by, seal_reply
 from fog_common.sealing.error_details import REFERENCE_PATTERN, open_error_details
@@ -65,8 +66,7 @@ class ErrorDetailsTable:
             for short_text, full_text in full_texts.items():
                 reference = REFERENCE_PATTERN.findall(short_text)[-1]  # a short text ends with its own reference
                 self._by_reference.setdefault(reference, (short_text, printable(full_text)))
-        while len(self._by_reference) > MAX_STORED_ERRORS:
-            del self._by_reference[next(iter(self._by_reference))]
+        drop_oldest(self._by_reference, keep=MAX_STORED_ERRORS)
 
     def with_full_texts(self, reply: Reply) -> Reply:
         """Return the reply with the full texts. It must not travel unsealed."""

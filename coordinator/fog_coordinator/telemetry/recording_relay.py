@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.grouping import drop_oldest
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
@@ -70,8 +71,7 @@ class RecordingRelay:
             choices = _equivalent_nodes(order, [nodes[name] for name in asked])
             open_order = OpenOrder(RecordingQuery(user, order, is_admin), choices, skipped)
         self._open_orders[user, order] = open_order
-        if len(self._open_orders) > MAX_OPEN_ORDERS:
-            del self._open_orders[next(iter(self._open_orders))]
+        drop_oldest(self._open_orders, keep=MAX_OPEN_ORDERS)
         results: dict[str, NodeRecordings | None] = {}
         for names in open_order.choices:
             results |= self._poll_in_turn(now, open_order, [nodes[name] for name in names if name in nodes])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
@@ -23,9 +23,7 @@ from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+    from fog_learning.data.array_type import Array
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,10 @@ The coordinator imports this module, so it loads numpy only inside functions.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+    from fog_learning.data.array_type import Array
 
 
 def box_targets(boxes_by_photo: Sequence[Array]) -> Array:

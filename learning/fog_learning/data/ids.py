@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from blake3 import blake3
 
 from fog_common.disclosure import Problem
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError
-
-Array = np.ndarray[Any, Any]
 
 DEFAULT_ID_COLUMN: Final = "id"
 """Column or array that holds the ids unless the job names another."""

@@ -7,14 +7,13 @@ job's `data.scale` says whether inputs are standardised with the moments of all 
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import Dataset
 from fog_learning.data.box_targets import label_map_shape
 from fog_learning.data.lazy import iter_row_blocks
@@ -22,8 +21,6 @@ from fog_learning.data.rounding import rounded_moments
 from fog_learning.data.tables.columns import MIN_ROWS_PER_WORD, UNSCALED_KINDS
 from fog_learning.job.sections import Data
 from fog_learning.job.sums import MIN_EXAMPLES
-
-Array = np.ndarray[Any, Any]
 
 
 def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:

@@ -7,7 +7,7 @@ the labels, the number of slots, the settings and the seed, so every node comput
 from __future__ import annotations
 
 from math import isfinite
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fog_common.errors import ConfigError
 from fog_learning.data.box_targets import are_boxes, rarest_classes
@@ -16,9 +16,8 @@ from fog_learning.data.random_streams import stream
 if TYPE_CHECKING:
     import numpy as np
 
+    from fog_learning.data.array_type import Array
     from fog_learning.job.sections import Partition
-
-    Array = np.ndarray[Any, Any]
 
 
 def check_partition(spec: Partition) -> None:

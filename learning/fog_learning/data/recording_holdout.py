@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import Dataset
 from fog_learning.data.random_streams import stream
-
-Array = np.ndarray[Any, Any]
 
 
 def split_by_recording(dataset: Dataset, rows: Array, fraction: float) -> tuple[Array, Array] | None:

@@ -8,11 +8,10 @@ than their sampling error. If one value makes up the variance, the standard devi
 from __future__ import annotations
 
 from math import ceil, log2, sqrt
-from typing import Any
 
 import numpy as np
 
-Array = np.ndarray[Any, Any]
+from fog_learning.data.array_type import Array
 
 
 def rounded_moments(mean: float, variance: float, farthest: float, rows: float) -> tuple[float, float]:

@@ -13,19 +13,19 @@ from contextlib import contextmanager
 from functools import lru_cache
 from io import SEEK_END, BytesIO
 from math import ceil, gcd
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import MAX_SAMPLE_COUNT, MAX_SAMPLE_RATE, SoundInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.errors import DataError
 
 if TYPE_CHECKING:
     from soundfile import SoundFile
 
-Array = np.ndarray[Any, Any]
 
 SOUND_SUFFIXES: Final = (
     ".wav",

@@ -14,11 +14,12 @@ from functools import reduce
 from math import prod
 from operator import and_
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions, rows_of, shuffled_rows_by_class, stratified_split
 from fog_learning.data.box_targets import are_boxes, rarest_classes
@@ -28,8 +29,6 @@ from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
 from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.system_folders import is_system_name
-
-Array = np.ndarray[Any, Any]
 
 HOLDOUT_FRACTION: Final = 0.2
 UCI_HAR_TEST_SUBJECTS: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)

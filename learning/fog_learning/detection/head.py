@@ -16,8 +16,9 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.data.random_streams import stream
-from fog_learning.models.boxes import Array, Detections, best_detections
+from fog_learning.models.boxes import Detections, best_detections
 from fog_learning.models.detector import (
     DETECTOR_MAX_OVERLAP,
     FEATURE_SCALE,

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.detection.head import cell_centres, sigmoid
-from fog_learning.models.boxes import Array
 from fog_learning.models.detector import MAX_LOG_DISTANCE
 
 SPREAD: Final = 0.13

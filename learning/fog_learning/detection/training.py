@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.data.random_streams import stream
 from fog_learning.detection.head import HeadPass
 from fog_learning.detection.loss import class_weights, photo_loss
-from fog_learning.models.boxes import Array
 from fog_learning.models.detector import WEIGHT_PREFIX
 from fog_learning.models.spec import ModelSpec
 

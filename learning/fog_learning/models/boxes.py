@@ -5,13 +5,13 @@ A box is its left, top, right and bottom edge. The functions work in any unit.
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from fog_common.wire.data.boxes import MAX_BOXES
+from fog_learning.data.array_type import Array
 
-Array = np.ndarray[Any, Any]
 MAX_CANDIDATES: Final = 3000
 """Only this many of the best candidates enter the suppression, which bounds its time."""
 _BLOCK_SIZE: Final = 128

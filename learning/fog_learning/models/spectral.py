@@ -13,13 +13,12 @@ The features come in this order, each kind for all channels before the next kind
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.spectral_layout import RANGES, VARIANCE_FLOOR, SpectralLayout, spectral_layout
-
-Array = np.ndarray[Any, Any]
 
 BLOCK_VALUES: Final = 1 << 17
 """The number of samples that are transformed at a time. It bounds the memory."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.layers import Spectral
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.spectral import spectral_features
@@ -20,8 +20,6 @@ from fog_learning.models.sums import (
     has_patches,
 )
 from fog_learning.models.unknown import CLASS_MEANS, WHITENING
-
-Array = np.ndarray[Any, Any]
 
 
 def features_of(spec: ModelSpec, x: Array) -> Array:

@@ -5,13 +5,10 @@ A box is (left, top, right, bottom), here in fractions of the model's input.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.layers import Shape
-
-Array = np.ndarray[Any, Any]
 
 
 def patch_boxes(grid: Shape) -> Array:

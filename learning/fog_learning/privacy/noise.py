@@ -6,12 +6,13 @@ cryptography, because it also runs in the Python environment of a user's own tra
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
-Array = np.ndarray[Any, Any]
+from fog_learning.data.array_type import Array
+
 BLOCK_VALUES = 1 << 16
 """The number of values drawn at a time, which is small enough to stay in the cache."""
 

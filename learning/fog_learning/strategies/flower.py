@@ -14,13 +14,13 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import sqrt
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.strategies.base import Arrays, Strategy, Update, Updates
 
-Array = np.ndarray[Any, Any]
 GRID_STEP: Final = 2.0**-32
 """Updates and their mean are rounded to multiples of this (`fedavg.WEIGHT_GRID`).
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import feature_count
 from fog_learning.strategies.base import Arrays, Strategy, Updates
 
-Array = np.ndarray[Any, Any]
 Reader = Callable[[Array], Array]
 """Returns the features of the examples with these numbers, in float64."""
 BATCH_VALUES: Final = 1 << 18

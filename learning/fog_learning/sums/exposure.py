@@ -12,7 +12,8 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.sums.base import Array, Reader, batches_of, read_all
+from fog_learning.data.array_type import Array
+from fog_learning.sums.base import Reader, batches_of, read_all
 
 TINY: Final = 1e-9
 MAX_LEVERAGE: Final = 0.9

@@ -19,11 +19,12 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
+from fog_learning.data.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.sums import CENTRES
 from fog_learning.models.sums_outputs import linear_outputs, squared_distances
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Array, GroupSums, Reader, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.base import GroupSums, Reader, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.guard import guarded_sums, without_lone_values
 from fog_learning.sums.similar import similar_groups
 from fog_learning.sums.whitening import TOLERANCE, Covariance

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.sums.base import Array
+from fog_learning.data.array_type import Array
 from fog_learning.sums.ridge_moments import Moments
 from fog_learning.sums.ridge_solution import Solution, solve_ridge
 

@@ -13,12 +13,13 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError, OpError
+from fog_learning.data.array_type import Array
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, small_classes_reason
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, RANDOM_BIAS, RANDOM_WEIGHT
 from fog_learning.models.sums_outputs import with_random_features
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Array, GroupSums, Reader, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.base import GroupSums, Reader, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.guard import guarded_sums
 from fog_learning.sums.random_features import random_layer, solve_with_or_without
 from fog_learning.sums.ridge_classes import class_layer

@@ -13,10 +13,11 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import OpError
+from fog_learning.data.array_type import Array
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import outputs_of
 from fog_learning.strategies.base import Arrays, Update, Updates
-from fog_learning.sums.base import Array, total_sums
+from fog_learning.sums.base import total_sums
 from fog_learning.sums.ridge import Ridge
 from fog_learning.sums.ridge_moments import SUM_SCALE
 

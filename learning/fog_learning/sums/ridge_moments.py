@@ -8,8 +8,9 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
+from fog_learning.data.array_type import Array
 from fog_learning.strategies.base import Arrays
-from fog_learning.sums.base import Array, symmetric_matrix
+from fog_learning.sums.base import symmetric_matrix
 
 SUM_SCALE: Final = 2.0**8
 """All sums are sent multiplied by this. Secure aggregation then resolves their means to 2^-36, and cuts them only at

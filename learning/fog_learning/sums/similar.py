@@ -6,8 +6,9 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.sums.base import Array, Reader, batches_of
+from fog_learning.sums.base import Reader, batches_of
 
 MAX_GROUPS: Final = 64
 SAMPLE_VALUES: Final = 1 << 20

@@ -6,9 +6,10 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.strategies.base import Arrays
-from fog_learning.sums.base import Array, symmetric_matrix
+from fog_learning.sums.base import symmetric_matrix
 
 MIN_VARIANCE: Final = 1e-6
 """The variance that a constant feature is given. It lies well above the rounding of masked sums."""

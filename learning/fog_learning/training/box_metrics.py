@@ -17,7 +17,8 @@ from fog_learning.core.evaluation.box_histograms import (
     pack_histograms,
 )
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
-from fog_learning.models.boxes import Array, Detections, overlaps
+from fog_learning.data.array_type import Array
+from fog_learning.models.boxes import Detections, overlaps
 
 EVALUATION_MIN_SCORE: Final = 0.01
 """An evaluation collects the boxes from this score on. It is low, because average precision covers every threshold."""

@@ -13,6 +13,7 @@ from typing import Final
 from fog_agent.daemon.run_in_child import call_in_child
 from fog_common.disclosure import Problem
 from fog_common.errors import FogError, Refused
+from fog_common.grouping import drop_oldest
 from fog_common.identity.config import IdentityConfig
 from fog_common.wire.data.recordings import RecordingQuery
 
@@ -43,8 +44,7 @@ class OrderCheck:
             challenge, ends_at = secrets.token_bytes(16), now + CHALLENGE_LIFETIME_S
         if query.challenge != challenge:
             self._challenges[query.order.token] = (challenge, ends_at)
-            if len(self._challenges) > MAX_CHALLENGES:
-                del self._challenges[next(iter(self._challenges))]
+            drop_oldest(self._challenges, keep=MAX_CHALLENGES)
             return challenge
         is_signed = call_in_child(is_genuine, self._node, self._identity, query)
         if isinstance(is_signed, Problem):

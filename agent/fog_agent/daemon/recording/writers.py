@@ -21,6 +21,7 @@ from fog_agent.daemon.recording.store import TABLE_FILE, Recording, Steps
 from fog_agent.sources.base import Photo, Reading
 from fog_agent.sources.sensor.roster import MAX_NEWCOMERS, MIN_MACHINE_MESSAGES
 from fog_agent.sources.sensor.times import MAX_LATENESS_S
+from fog_common.grouping import drop_oldest
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.data.recorded_tables import COLUMNS
 from fog_common.wire.serving.sources import MAX_MACHINES
@@ -90,8 +91,7 @@ class TableWriter:
         readings = [*self._newcomers.pop(reading.machine, ()), reading]
         if reading.machine and reading.machine not in self._machines and len(readings) < MIN_MACHINE_MESSAGES:
             self._newcomers[reading.machine] = readings
-            if len(self._newcomers) > MAX_NEWCOMERS:
-                del self._newcomers[next(iter(self._newcomers))]
+            drop_oldest(self._newcomers, keep=MAX_NEWCOMERS)
             return
         max_size_bytes = self.size_bytes + room_bytes
         for each in readings:

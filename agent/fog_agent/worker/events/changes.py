@@ -27,6 +27,7 @@ import msgspec
 
 from fog_agent.worker.events.held_counts import ROUNDING_S, HeldCounts
 from fog_agent.worker.events.messages import Answer, object_counts
+from fog_common.grouping import drop_oldest
 from fog_common.wire.serving.deployment import UNKNOWN_CLASS
 from fog_common.wire.serving.sources import chosen_classes
 
@@ -208,8 +209,7 @@ class ChangeFilter:
             self.changes += series.current is not None
             series = _Series(classes=classes)
         self._series[name] = series
-        if len(self._series) > MAX_SERIES:
-            del self._series[next(iter(self._series))]
+        drop_oldest(self._series, keep=MAX_SERIES)
         hold_s = (self._hold_s or 0.0) if own_hold_s is None else own_hold_s
         if hold_s != series.hold_s:
             series.hold_s, series.held_counts, series.brief_faults = hold_s, HeldCounts(), BriefFaults()

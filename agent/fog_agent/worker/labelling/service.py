@@ -25,6 +25,7 @@ from fog_agent.worker.labelling.examples import shown_event, shown_example
 from fog_agent.worker.request_errors import HttpError
 from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.errors import FogError, Refused, WireError
+from fog_common.grouping import drop_oldest
 from fog_common.identity.envelopes import seal_envelope
 from fog_common.identity.example_channel import decrypt, encrypt, wrap_for_one_time_key
 from fog_common.identity.keyring import Keyring
@@ -167,8 +168,7 @@ class LabellingService:
             channel.used_at = now
         self._channels.pop((user, order.channel), None)
         self._channels[user, order.channel] = channel
-        if len(self._channels) > MAX_CHANNELS:
-            del self._channels[next(iter(self._channels))]
+        drop_oldest(self._channels, keep=MAX_CHANNELS)
         return channel.answer
 
     def _encrypted_key(self, query: ExampleQuery, key: bytes) -> bytes | SealedEnvelope:

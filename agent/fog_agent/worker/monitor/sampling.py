@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from fog_agent.shared.captured_rows import CapturedRow
 from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_learning.data.array_type import Array
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
 from fog_learning.serving.inference.flat_answers import flat_answers
@@ -26,9 +27,6 @@ from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_bytes, unpack_bytes
 from fog_learning.serving.inference.request_sample import AnsweredRequest
 from fog_learning.serving.inference.scores import class_probabilities
-
-Array = np.ndarray[Any, Any]
-
 
 EXTRA_CANDIDATE_REQUESTS: Final = 16
 """The sampler looks at this many requests, plus two for each row that it may capture."""

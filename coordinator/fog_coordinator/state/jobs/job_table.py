@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.grouping import grouped
+from fog_common.grouping import drop_oldest, grouped
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
 from fog_common.telemetry.source_metrics import SOURCE_COUNTER_PREFIX
 from fog_common.wire.api.states import ENDED_STATES, FAILED, PLACED_STATES
@@ -84,8 +84,7 @@ class NodeMessageLog:
         self._open_lines[key] = _MergedLine(
             self._log.lines[-1].number, now, SimilarProblems(node, text), Counter([node])
         )
-        if len(self._open_lines) > MAX_OPEN_LINES:
-            del self._open_lines[next(iter(self._open_lines))]
+        drop_oldest(self._open_lines, keep=MAX_OPEN_LINES)
         return row
 
 

@@ -7,19 +7,18 @@ import struct
 import zlib
 from math import prod
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.disclosure import Problem
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory, transpose_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.errors import UNREADABLE_MESSAGE
 from fog_learning.data.labels import labels_from_array
 from fog_learning.data.tables.reader.text import open_maybe_gzip
 from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_options
-
-Array = np.ndarray[Any, Any]
 
 FILE_NAME_PATTERN: Final = re.compile(
     r"(?P<set>.*?)-?(?P<part>train|t10k|test)-(?P<kind>images|labels)[-.]idx[13]-ubyte(\.gz)?", re.IGNORECASE

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import (
     ROW_BYTES,
     TORCH_DTYPE_PROMOTIONS,
@@ -36,8 +37,6 @@ from fog_learning.data.train_test import (
     refuse_column_options,
     unused_validation_note,
 )
-
-Array = np.ndarray[Any, Any]
 
 GROUP_KEYS: Final = ("subject", "group", "writer")
 """The names of an array that says from which person each row comes. Test rows are then held out by person."""

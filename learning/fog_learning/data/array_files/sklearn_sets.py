@@ -17,12 +17,11 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import Scale
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.known import DATASETS
 from fog_learning.data.labels import labels_from_array
 from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_column_options
-
-Array = np.ndarray[Any, Any]
 
 ORIGIN: Final = Path("scikit-learn")
 """Stands in for the file path in messages."""

@@ -10,12 +10,13 @@ import unicodedata
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace as replace_keys
 
 from fog_common.wire.data.media import ImageInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import Dataset, LoadOptions, rows_of
 from fog_learning.data.box_targets import box_targets
 from fog_learning.data.boxes.folder import BoxFolder
@@ -31,7 +32,6 @@ from fog_learning.data.labels import merged_labels_note, normalise_label
 from fog_learning.data.train_test import refuse_column_options, split_train_test
 from fog_learning.job.detector import DEFAULT_SIZE
 
-Array = np.ndarray[Any, Any]
 MAX_CLASS_NAME_CHARS: Final = 200
 
 

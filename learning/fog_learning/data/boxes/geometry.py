@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.media import ImageInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.boxes.folder import BoxFolder
 from fog_learning.data.boxes.photo_labels import PhotoLabels
 from fog_learning.data.boxes.photos import PhotoShape
 from fog_learning.data.images.pixels import fitted_region
 
-Array = np.ndarray[Any, Any]
 EDGE_TOLERANCE: Final = 0.01
 """A box that reaches beyond the edge by less than this fraction is clipped without a note."""
 MIN_SIDE: Final = 1e-5

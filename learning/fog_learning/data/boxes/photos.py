@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-import numpy as np
-
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.images.rows import ImageRowReader
 
-Array = np.ndarray[Any, Any]
 _END_MARKS: Final = (b"\xff\xd9", b"IEND\xaeB`\x82")
 """The last bytes of a whole JPEG and of a whole PNG file."""
 _TAIL_BYTES: Final = 256

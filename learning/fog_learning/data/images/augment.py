@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
-Array = np.ndarray[Any, Any]
+from fog_learning.data.array_type import Array
+
 MIN_CROP_FRACTION: Final = 0.7
 """A random crop keeps at least this fraction of the height and of the width."""
 COLOUR_JITTER: Final = 0.2

@@ -19,6 +19,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.data.media import ImageInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
@@ -39,7 +40,6 @@ from fog_learning.data.images.pixels import (
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows
 
 log = logging.getLogger(__name__)
-Array = np.ndarray[Any, Any]
 DEFAULT_SIZE: Final = (224, 224)
 LARGE_IMAGE_PIXELS: Final = 1_000_000
 """For larger images the user is advised to set a size, since hardly any model is meant for them."""

@@ -16,14 +16,13 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import format_list
+from fog_learning.data.array_type import Array
 from fog_learning.data.requests.served_columns import convert_cells, format_names
 from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.data.tables.reader.field_values import BOOLEANS, is_missing
 from fog_learning.data.tables.reader.table import Column
 from fog_learning.data.tables.reader.times import parse_timestamp, parse_timestamp_as
-
-Array = np.ndarray[Any, Any]
 
 MAX_QUOTED_WORDS: Final = 5
 

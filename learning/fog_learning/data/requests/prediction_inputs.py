@@ -21,6 +21,7 @@ import numpy as np
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.array_files.npz import channels_first, read_prediction_arrays
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_numeric_dtype, to_torch_compatible
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.ids import try_parse_ids
@@ -31,8 +32,6 @@ from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.data.tables.prediction import PredictionInputs, read_prediction_table
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
-
-Array = np.ndarray[Any, Any]
 
 
 def read_npy_rows(file: Path) -> Array:

@@ -15,12 +15,12 @@ import numpy as np
 
 from fog_common.disclosure import as_problem
 from fog_common.wire.data.media import SoundInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
 from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_clip, read_header
 
 log = logging.getLogger(__name__)
-Array = np.ndarray[Any, Any]
 
 WHOLE_SHARE: Final = 0.995
 """A clip that is filled this far counts as whole. With 1 % of silence, a clean hum is already an anomaly."""

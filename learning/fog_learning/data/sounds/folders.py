@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.media import MAX_SAMPLE_COUNT, SoundInput
+from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.class_folders import (
@@ -33,8 +34,6 @@ from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.sound import SOUND_SUFFIXES
 from fog_learning.data.sounds.clips import ClipReader
 from fog_learning.data.train_test import HOLDOUT_FRACTION, LabelledRows, assemble_dataset, refuse_column_options
-
-Array = np.ndarray[Any, Any]
 
 RECORDINGS: Final = FileKind("recordings", SOUND_SUFFIXES, "wav, flac or ogg")
 SAMPLE_RATE: Final = 16_000

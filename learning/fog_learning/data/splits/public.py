@@ -9,19 +9,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from fog_learning.data.train_test import list_visible
-
-Array = np.ndarray[Any, Any]
 
 
 def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:

@@ -11,12 +11,11 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.random_streams import stream
 from fog_learning.job.views import View
-
-Array = np.ndarray[Any, Any]
 
 BLOCK_IMAGES: Final = 2048
 """Images that are transformed at a time."""

@@ -39,7 +39,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Turns on gradient tracking (K-GT, Liu et al. 2023). Each peer corrects its gradients by how they differ from its
     neighbours', which removes the bias from unequal data. It doubles the bytes of an exchange, and needs plain SGD.
     """
-    sketch_every: Annotated[int, Meta(ge=1)] = 1
+    sketch_every: Count = 1
     """The number of rounds between measurements of the distance between the peers' models."""
     consensus_step: Fraction | None = None
     """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too

@@ -14,7 +14,7 @@ from fog_common.ids import Id
 from fog_common.wire.types import Ratio
 from fog_learning.environments.settings import EnvironmentSettings, UavSettings, joint_spaces
 from fog_learning.environments.spaces import Spaces
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import Count, Fraction, JobFile
 
 MAX_AGENTS: Final = 256
 MAX_EPISODES: Final = 1024
@@ -27,7 +27,7 @@ class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
     """The probability of a random action at the start."""
     last: Ratio = 0.05
     """The probability of a random action once it has stopped falling."""
-    over: Annotated[float, Meta(gt=0, le=1)] = 0.5
+    over: Fraction = 0.5
     """The fraction of the rounds after which the probability reaches `last`."""
 
     def epsilon(self, round_number: int, rounds: int) -> float:
@@ -42,7 +42,7 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple
     of it.
     """
-    step: Annotated[float, Meta(gt=0, le=1)] = 0.1
+    step: Fraction = 0.1
     """The fraction of the distance to a trial's final weights by which the initial weights move."""
 
 
@@ -79,7 +79,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """
     discount: Ratio = 0.95
     """The discount factor for future rewards."""
-    target_every: Annotated[int, Meta(ge=1)] = 100
+    target_every: Count = 100
     """The number of optimiser steps between refreshes of the target network."""
     replay: Annotated[int, Meta(ge=1, le=100_000_000)] = 20_000
     """The size of the replay buffer: batches are drawn from this many of the newest transitions."""

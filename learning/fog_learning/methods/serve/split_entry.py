@@ -18,6 +18,7 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
+from fog_common.grouping import drop_oldest
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -437,8 +438,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             key = (admitted.running_version.version, admitted.caller.digest)
             self.frame_answers.pop(key, None)
             self.frame_answers[key] = outputs
-            if len(self.frame_answers) > MAX_KEPT_FRAMES:
-                del self.frame_answers[next(iter(self.frame_answers))]
+            drop_oldest(self.frame_answers, keep=MAX_KEPT_FRAMES)
 
     def _end_batch_locally(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         assert self.route is not None

@@ -14,12 +14,12 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_learning.data.array_type import Array
 from fog_learning.job.pretrained import FRONT_OUTPUT, Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, matching_graph, read_complete_graph
 from fog_learning.models.pretrained.graph_parts import output_ending
 
-Array = np.ndarray[Any, Any]
 RunGraph = Callable[[list[str], dict[str, Array]], list[Array]]
 """Takes the names of the wanted outputs (none for all) and the inputs by name, and returns the outputs."""
 Accelerate = Callable[[Any, Callable[[], bytes], Pretrained], RunGraph]

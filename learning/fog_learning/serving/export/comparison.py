@@ -17,7 +17,7 @@ from onnx import ModelProto, NodeProto, ValueInfoProto, helper
 from fog_common.disclosure import Problem
 from fog_common.errors import ConfigError
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.graph import all_nodes
+from fog_learning.serving.export.graph import names_read
 from fog_learning.serving.export.probe import TOLERANCE, ProbeSession, largest_difference
 from fog_learning.serving.inference.onnx_sessions import runtime_session
 
@@ -129,7 +129,7 @@ class _TieDetector:
         """Return this tensor and all that depend on it."""
         names = {tensor}
         for node in self._proto.graph.node:
-            if any(name in names for nested_node in all_nodes([node]) for name in nested_node.input):
+            if names & names_read(node):
                 names.update(node.output)
         return names
 

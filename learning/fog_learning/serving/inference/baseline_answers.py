@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import isfinite
 from typing import Any, Final
 
+from fog_common.grouping import drop_oldest
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.data.baselines import (
     CAUSE_COLUMNS_OUTPUT,
@@ -113,5 +114,4 @@ class Deadband:
             answer["anomaly"] = answer["ratio"] is None or answer["ratio"] >= CLEAR_RATIO
         if answer["anomaly"]:
             self._in_alarm[series] = None
-            if len(self._in_alarm) > MAX_ALARMED_SERIES:
-                del self._in_alarm[next(iter(self._in_alarm))]
+            drop_oldest(self._in_alarm, keep=MAX_ALARMED_SERIES)

@@ -12,9 +12,9 @@ import numpy as np
 
 from fog_common.wire.data.baselines import HISTORY_INPUT
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.array_type import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.models.baseline import Baseline, Gaussian, TaughtState, all_states
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
 from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, scores_of, window_features

@@ -7,8 +7,8 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.baseline import Gaussian
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.outputs import arrays_of
 
 BLOCKS: Final = 5

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 from math import ceil, inf
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.array_type import Array
 from fog_learning.models.baseline import Gaussian
-
-Array = np.ndarray[Any, Any]
 
 MAX_OFFSET: Final = 1e40
 """Larger differences are cut, so that no score overflows."""

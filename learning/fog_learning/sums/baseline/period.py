@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.data.array_type import Array
 from fog_learning.data.series.machines import GroupRows
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.sampling import MachineSample, StoredSample
 
 MIN_SAMPLED_WINDOWS: Final = 200

@@ -9,10 +9,10 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.array_type import Array
 from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.cycles import Cycle, find_cycle
 from fog_learning.sums.baseline.outputs import MAX_GAP_SHARE, features_of_moments, window_features, without_spikes
 

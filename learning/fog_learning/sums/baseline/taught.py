@@ -15,6 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
+from fog_learning.data.array_type import Array
 from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.baseline import (
@@ -25,7 +26,6 @@ from fog_learning.models.baseline import (
     TaughtState,
     all_states,
 )
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.cycle_change import CycleChange
 from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, reaches_of
 from fog_learning.sums.baseline.outputs import arrays_of, features_of_moments, scores_of

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import numpy as np
 from msgspec import UNSET
@@ -13,6 +12,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, scores_partial_result
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, regression_partial_result
 from fog_learning.core.evaluation.report_counts import REPORT_UNKNOWN
+from fog_learning.data.array_type import Array
 from fog_learning.job.sections import JobFile
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spec import ModelSpec
@@ -24,8 +24,6 @@ from fog_learning.training.answer_counts import answer_counts
 from fog_learning.training.backends.array_rows import ArrayExamples
 from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.metrics import class_counts, to_op_metrics
-
-Array = np.ndarray[Any, Any]
 
 
 def evaluate_rows(

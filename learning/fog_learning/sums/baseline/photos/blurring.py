@@ -12,8 +12,8 @@ from typing import Final
 import numpy as np
 from blake3 import blake3
 
+from fog_learning.data.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.sums.base import Array
 
 RARE_ALLOWANCE: Final = 10
 """A patch fades as far as it lies further out than the fifth furthest at its place, or the middle one. Among few photos

@@ -8,8 +8,8 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
+from fog_learning.data.array_type import Array
 from fog_learning.models.photo_baseline import MAX_TAUGHT_SCENES, Scene, TaughtScene
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.photos.camera import CameraFit, Photos
 from fog_learning.sums.baseline.photos.outputs import SceneScorer
 from fog_learning.sums.baseline.photos.period import MAX_PHOTOS, PhotoSampler, photos_in

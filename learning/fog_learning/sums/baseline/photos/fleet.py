@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
+from fog_learning.data.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.layers import Shape
 from fog_learning.models.photo_baseline import (
@@ -27,7 +28,7 @@ from fog_learning.models.photo_baseline import (
     Tally,
     UnusualPhoto,
 )
-from fog_learning.sums.base import Array, symmetric_matrix, upper_triangle
+from fog_learning.sums.base import symmetric_matrix, upper_triangle
 from fog_learning.sums.baseline.photos.places import BIN_EDGES, PlaceModel, PlaceSums, threshold_of
 
 IMPOSSIBLE_SUMS: Final = (

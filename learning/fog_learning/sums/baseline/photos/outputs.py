@@ -7,8 +7,8 @@ from math import isqrt
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.photo_baseline import SCORED_PATCHES, Scene
-from fog_learning.sums.baseline.outputs import Array
 
 
 def patches_of(features: Array) -> Array:

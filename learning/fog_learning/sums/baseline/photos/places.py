@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.photo_baseline import Scene
-from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.photos.outputs import photo_score
 
 SHRINKAGE: Final = 0.5

@@ -9,8 +9,8 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.data.array_type import Array
 from fog_learning.models.photo_baseline import MAX_CAMERA_SCENES
-from fog_learning.sums.base import Array
 
 FIRST_GROUPS: Final = 32
 MIN_GAP, GAP_VARIANCES = 0.05, 3
