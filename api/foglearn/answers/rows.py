@@ -24,6 +24,7 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_learning.core.arrays import Array
 from fog_learning.core.model_card import needs_float64, recorded_sound
 from fog_learning.data import LoadOptions
+from fog_learning.data.arrays import fits_float32
 from fog_learning.data.requests.prediction_inputs import align_sources, read_prediction_inputs
 from fog_learning.data.requests.served_columns import column_inputs, inputs_are_columns, served_columns, shape_matches
 from fog_learning.data.tables.encoding import encode_columns
@@ -281,6 +282,9 @@ class _FileReader(NamedTuple):
                     x = x.reshape(-1, *shape)  # the weights of an old MLP tell only how many values a sample has
                 if not shape_matches(x.shape[1:], shape):
                     raise ConfigError(f"{path} has samples of shape {x.shape[1:]}, but {self.taker} takes {shape}")
+                # For a baseline, NaN stands for a quantity that a machine lacks.
+                if self.card and not self.signature.baselines and not fits_float32(x):
+                    raise ConfigError(f"{path} has NaN, infinity, or a value beyond float32; correct or remove its row")
                 notes = (_UNSCALED_NOTE,) if is_undeclared and spec.datatype.startswith("FP") else ()
                 yield Rows(replace(samples, notes=(*samples.notes, *notes)), [cast_to_input_type(str(path), x, spec)])
         except ConfigError as error:

@@ -50,6 +50,7 @@ class TorchModel(LocalModel):
             signature = replace(signature, needs_names=UNSET)
         super().__init__(name, LocalSession(self, signature), module.card, assumptions(module.card))
         self._session.tokenizer = module.tokenizer
+        self._session.review_words(module.inputs)
 
     def for_files(self, file_args: Sequence[str]) -> LocalModel:
         if self._module.sources and not is_single_file(file_args):
@@ -70,7 +71,8 @@ class TorchModel(LocalModel):
                 return [self._run_sources(feed)]
             rows = torch.tensor(encode_raw(module.columns, self.signature, [*feed.values()]))
             if shape := self._label_shape:  # one by one, as a vocabulary's scores are large
-                scores = (one_label_per_row(module(row), torch.empty(1, *shape))[0] for row in rows.split(1))
+                labels = torch.empty(1, *shape, dtype=torch.int64)
+                scores = (one_label_per_row(module(row), labels)[0] for row in rows.split(1))
                 return [np.stack([each.argmax(1).reshape(shape).numpy() for each in scores])]
             output = module(rows).double()
         except Exception as error:  # the rows are the user's own, so the message may quote them

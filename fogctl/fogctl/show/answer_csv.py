@@ -20,7 +20,8 @@ from fogctl.show.output import write_passing_line
 Answer = dict[str, Any]
 Columns = dict[str, Sequence[Any]]
 BOX_COLUMNS: Final = ("class", "score", "left", "top", "right", "bottom")
-_FORMULA_STARTS: Final = ("=", "+", "-", "@")
+_FORMULA: Final = re.compile(r"[=@].|[+-](?![0-9.]*$)")
+"""A lone sign and a plain number, as in the classes "+" and "-1", are harmless."""
 
 
 def print_csv(batches: Iterable[Columns]) -> None:
@@ -99,11 +100,14 @@ def _texts(answers: Sequence[Answer], key: str) -> Sequence[str]:
 
 
 def _cell(value: object) -> object:
-    return _as_text(value) if isinstance(value, str) else f"{value:.9g}" if isinstance(value, float) else value
+    """Nine digits hide the noise of a float, but would round a large one, such as a time or a meter's reading."""
+    if isinstance(value, float) and abs(value) < 1e6:
+        return f"{value:.9g}"
+    return _as_text(value) if isinstance(value, str) else value
 
 
 @lru_cache(1024)
 def _as_text(name: str) -> str:
-    """Keep a spreadsheet from running a name as a formula. A lone sign, as in the class "+", is harmless."""
+    """Keep a spreadsheet from running a name as a formula."""
     text = printable(name, len(name))
-    return f"'{text}" if text.startswith(_FORMULA_STARTS) and len(text) > 1 else text
+    return f"'{text}" if _FORMULA.match(text) else text

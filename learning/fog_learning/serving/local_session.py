@@ -8,13 +8,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from fog_common.cli.extras import require_extra
 from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Export, Release, Signature
 from fog_common.wire.tensors import Buffer
 from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.serving.inference.input_review import InputReview, training_table
 from fog_learning.serving.inference.session import ModelSession, Runnable
 
 THREADS: Final = min(4, os.cpu_count() or 1)
@@ -26,6 +30,10 @@ class LocalSession(ModelSession):
         release = Release(version=1, export=Export("float32", stored_file(b""), signature, 0))
         super().__init__(graph, release, TABLE_CHUNK_ROWS if signature.features else DEFAULT_MAX_BATCH)
         self.read_metadata(graph)
+
+    def review_words(self, inputs: Inputs) -> None:
+        """Warn of unknown words, for a graph that has no metadata with its vocabulary."""
+        self.review = InputReview(msgspec.json.encode(training_table(inputs)).decode(), self._release)
 
     def _self_test(self) -> None:
         """The user's first rows are the test."""

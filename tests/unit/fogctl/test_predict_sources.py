@@ -56,6 +56,13 @@ def test_sources_are_read_from_one_shared_file_or_one_file_each(
     assert predicted_scores(capsys, result, left) != pytest.approx(expected)
 
 
+def test_nan_in_the_file_of_a_source_is_not_taken_for_an_absent_example(
+    result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
+    np.save(file := tmp_path / "right.npy", np.vstack([[np.nan], ROWS[1:, [1]]]))
+    assert f"{file} has NaN" in refused(capsys, result, f"left={tmp_path / 'left.csv'}", f"right={file}")
+
+
 def test_labels_of_any_file_give_the_accuracy(result: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     code, printed, _ = run(
         capsys, "predict", str(result), f"right={tmp_path / 'right.npz'}", f"left={tmp_path / 'all.csv'}", "--json"

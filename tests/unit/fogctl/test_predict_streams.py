@@ -74,6 +74,21 @@ def test_csv_of_a_regression_keeps_negative_numbers(tmp_path, capsys):
     assert run(capsys, "predict", result, str(tmp_path / "new.csv"), "--csv")[1] == "row,answer\n1,-6\n"
 
 
+def test_csv_keeps_the_digits_of_a_large_number(tmp_path, capsys):
+    inputs = Inputs((2,), (0.0,), (1.0,), (1.7e9,), (2.0,), ("at", "noise"))
+    (tmp_path / "new.csv").write_text("at,noise\n1.25,0\n")
+    result = write_result(tmp_path, inputs, 1, loss="mse")
+    assert run(capsys, "predict", result, str(tmp_path / "new.csv"), "--csv")[1] == "row,answer\n1,1700000002.5\n"
+
+
+@pytest.mark.parametrize(("name", "cell"), [("-1", "-1"), ("-0.5", "-0.5"), ("+", "+"), ("-1+A1", "'-1+A1")])
+def test_csv_keeps_a_class_that_is_a_signed_number(tmp_path, capsys, name, cell):
+    inputs = Inputs((2,), (0.0,), (1.0,), features=("at", "noise"), classes=(name, "1"))
+    (tmp_path / "new.csv").write_text("at,noise\n-3,0\n")
+    _, printed, _ = run(capsys, "predict", write_result(tmp_path, inputs), str(tmp_path / "new.csv"), "--csv")
+    assert printed.splitlines()[1].split(",")[1] == cell
+
+
 def test_answers_come_before_a_late_row_is_read(tmp_path, capsys, table, shorten_batches):
     shorten_batches()
     table.write_text(table.read_text() + "hot,north,cold\n")

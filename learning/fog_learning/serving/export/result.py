@@ -58,7 +58,7 @@ from fog_learning.serving.export.photo_baseline import build_photo_baseline_mode
 from fog_learning.serving.export.scale import write_output, write_scaled_input
 from fog_learning.serving.export.unknown import write_unknown
 from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint_model
-from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, TrainingTable
+from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, training_table
 
 
 def _write_reconstruction_score(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape) -> None:
@@ -210,7 +210,7 @@ def build_result_model(
             "image": not sources and inputs.image,
             "text": not sources and inputs.text,
             "conventions": inputs.conventions != TableConventions() and inputs.conventions,
-            TRAINING_TABLE_KEY: not sources and _training_table(inputs),
+            TRAINING_TABLE_KEY: not sources and training_table(inputs),
             "needs_names": inputs.needs_names,
         }
     )
@@ -250,12 +250,6 @@ def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spe
             f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
         )
     return scaled
-
-
-def _training_table(inputs: Inputs) -> TrainingTable | None:
-    """Return what a serving node compares requests with, or None if there is nothing."""
-    words = {column.name: column.words for column in inputs.columns or () if column.kind == "word"}
-    return TrainingTable(words) if words else None
 
 
 def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.serving.deployment import Release
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.data.tables.known_words import KnownWords
@@ -27,6 +28,12 @@ class TrainingTable(Struct, frozen=True, omit_defaults=True):
 
     words: dict[str, tuple[str, ...]] = {}
     """The vocabulary of each column of words."""
+
+
+def training_table(inputs: Inputs) -> TrainingTable | None:
+    """Return what requests are compared with, or None if there is nothing."""
+    words = {column.name: column.words for column in inputs.columns or () if column.kind == "word"}
+    return TrainingTable(words) if words else None
 
 
 class InputReview:
