@@ -1,9 +1,9 @@
 """Uploads files, such as models and code, to the coordinator's store and downloads them, over MQTT.
 
 A file is named by its digest (its BLAKE3 hash). The receiver asks for it in chunks, so a transfer resumes where an
-earlier attempt stopped. A frame is one MQTT payload of such a transfer. If the client has a signer (the user's key and
-certificate), the chunks are sealed, that is, encrypted for their receiver, who opens them. `client.session` is the id
-by which the coordinator tells apart the clients of one user.
+earlier attempt stopped. If the client has a signer (the user's key and certificate), the chunks are sealed, that is,
+encrypted for their receiver, who opens them. `client.session` is the id by which the coordinator tells apart the
+clients of one user.
 """
 
 from __future__ import annotations

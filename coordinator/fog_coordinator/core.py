@@ -228,7 +228,7 @@ class Core:
     @property
     def live_jobs(self) -> list[Job]:
         """The jobs that have not ended."""
-        return [entry.job for entry in self.job_table.live]
+        return self.job_table.live_jobs
 
     @property
     def storage_problems(self) -> tuple[str, ...]:

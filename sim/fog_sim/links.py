@@ -21,6 +21,7 @@ from fog_common.config import load
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, resolve_radio
 from fog_common.errors import ConfigError
 from fog_common.wire.facts import NodeLink
+from fog_common.wire.types import RatioBelowOne
 from fog_learning.job.sections import NonNegative, Positive
 
 
@@ -33,7 +34,7 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The rate from the broker, in bytes per second."""
     latency_s: NonNegative
     """The one-way latency, in seconds."""
-    loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    loss: RatioBelowOne = 0.0
     """The fraction of QoS 0 messages that are lost, for example through overload or reconnects. This is not packet
     loss, which TCP hides.
     """
@@ -141,7 +142,7 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """
     latency_s: NonNegative = 0.005
     """The one-way latency, in seconds."""
-    loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    loss: RatioBelowOne = 0.0
     """The fraction of QoS 0 messages that are lost."""
     radio: RadioName | Radio = "lte"
     """The energy model of the nodes' network interfaces: `lan`, `wifi`, `old_wifi`, `lte`, or a section with your own
@@ -271,7 +272,7 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The speed and power of the nodes."""
     cloud: NodeModel = NodeModel(flops=50e9, disk_bytes_s=200e6)
     """The speed and power of the cloud node."""
-    spread: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    spread: RatioBelowOne = 0.0
     """Makes the nodes differ: their speeds and link rates are multiplied by random factors between 1 - `spread` and 1 +
     `spread`, drawn with the seed. In a cell, the rates depend on the nodes' positions instead.
     """

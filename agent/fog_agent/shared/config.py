@@ -42,6 +42,7 @@ from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
 from fog_common.wire.serving.sources import MAX_SOURCES
+from fog_common.wire.types import PositiveRatio, WaitSeconds
 
 AllowedModule = Annotated[
     str,
@@ -50,7 +51,6 @@ AllowedModule = Annotated[
         description="package.module:Factory, optionally followed by @ and the SHA-256 of its file",
     ),
 ]
-Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 RESTRICTING_KEYS: Final = (
     "identity",
     *(f"policy.{key}" for key in ("operators", "jobs", "methods", "logs", "max_kbit", "day.*", "month.bytes")),
@@ -130,7 +130,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     to the broker. Each entry describes the direction from this node to the other.
     """
 
-    heartbeat_s: Seconds = 5.0
+    heartbeat_s: WaitSeconds = 5.0
     """Seconds between heartbeats. The interval varies by ±10 %, so that the nodes do not all send at once. The
     coordinator's `heartbeat_s` must be at least as long.
     """
@@ -147,7 +147,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     nodes' checkpoints. If this is left out, SD cards and eMMC are detected; set it for a USB stick, or in a container
     that hides the device.
     """
-    duty: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    duty: PositiveRatio = 1.0
     """The fraction of the time in which a worker may compute. The worker pauses after each computation, which leaves
     the machine free for other work.
     """
@@ -168,7 +168,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """How many seconds the agent waits after SIGTERM for the coordinator to move the node's tasks (its parts of
     jobs), and for tasks with data to finish their round. systemd's `TimeoutStopSec` must be longer.
     """
-    stop_s: Seconds = 10.0
+    stop_s: WaitSeconds = 10.0
     """How many seconds a worker may take to exit before it is killed."""
 
     backend: Literal["torch", "standin"] = "torch"

@@ -59,6 +59,7 @@ from fog_common.wire.data.consent import (
 from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, job_projects
 from fog_common.wire.text import printable
+from fog_common.wire.types import PositiveRatio
 
 JobNamePattern = Annotated[
     str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")
@@ -81,7 +82,7 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
-    max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
+    max_row_share: PositiveRatio | None = None
     """The largest share of the training rows behind a secure sum that may come from this node, such as 0.5. A sum
     hardly hides an update with a larger share. The node sends no update if the share could exceed this after the
     drop-outs that its group allows.

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from fog_agent.shared.pipe_frames import Throttle
 from fog_common.telemetry.inference_counters import BUCKET_COUNTERS, SECONDS_COUNTERS
 from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.types import RatioBelowOne
 
 TEMPERATURE_HYSTERESIS_C: Final = 5.0
 BATTERY_HYSTERESIS: Final = 0.05
@@ -49,7 +50,7 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """Training yields for 30 seconds whenever a model on this node takes longer than this for a request, on average.
     `0` sets no limit.
     """
-    duty: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    duty: RatioBelowOne = 0.0
     """The fraction of the time in which training still computes while it yields. `0` pauses it."""
 
     @property

@@ -25,7 +25,7 @@ from fog_common.privacy.accountant import Charge, compute_epsilon
 from fog_common.privacy.budget import DEFAULT_DELTA, PrivacyBudget
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.security.privacy import PrivacyLedgerState, Unit
-from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, NonNegativeInt
+from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, NonNegativeInt, PositiveRatio
 
 HEADER: Final = {"foglearn_ledger": 1}
 
@@ -42,7 +42,7 @@ class LedgerEntry(Struct, frozen=True, omit_defaults=True):
     unit: Unit
     """What the noise protects: each single "row", or all data of the "node"."""
     sigma: Annotated[float, Meta(ge=1e-3, le=1e9)]
-    rate: Annotated[float, Meta(gt=0, le=1)]
+    rate: PositiveRatio
     steps: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)]
     purpose: Purpose = "training"
 

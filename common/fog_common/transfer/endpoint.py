@@ -1,7 +1,7 @@
 """Reliable delivery of messages and their blobs between nodes, over a bus (an MQTT broker) that may lose frames.
 
-A *host* runs one job's tasks on one node, and owns one endpoint. A *message* has a body and may name blobs. A *frame*
-is one payload on the bus. The endpoint does no I/O, so both the live host and the simulator drive it:
+Each host owns one endpoint. A *message* has a body and may name blobs. The endpoint does no I/O, so both the live host
+and the simulator drive it:
 
     endpoint.send(now, to, content, key)        # the message's blobs must be in the blob table
     endpoint.on_frame(now, route, payload)      # any received payload; `route` is its parsed topic

@@ -18,6 +18,7 @@ from fog_common.wire.types import (
     ItemsBy,
     NonNegativeFloat,
     NonNegativeInt,
+    Ratio,
     ShortStr,
     Text,
     Texts,
@@ -96,7 +97,7 @@ class NodeFacts(NodeLink, frozen=True, gc=True):
     """The fixed time in seconds to write a checkpoint durably, whatever its size."""
     machine: ShortStr = ""
     """The name of the physical computer. Nodes with the same name here share their cores."""
-    battery: Annotated[float, Meta(ge=0, le=1)] | None = None
+    battery: Ratio | None = None
     """The battery's charge, from 0 to 1."""
     idle_w: NonNegativeFloat | None = None
     """Power at rest, as configured for the energy model."""

@@ -39,6 +39,9 @@ AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or
 """Only for values that a model produces, which the reader must check. Every other float is finite."""
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 """A quantity that cannot be negative, such as seconds, bytes, joules or FLOP/s."""
+PositiveRatio = Annotated[float, Meta(gt=0, le=1)]
+RatioBelowOne = Annotated[float, Meta(ge=0, lt=1)]
+WaitSeconds = Annotated[float, Meta(gt=0, le=86_400)]
 Ratio = Annotated[float, Meta(ge=0, le=1)]
 
 Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]

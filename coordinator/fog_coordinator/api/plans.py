@@ -160,7 +160,7 @@ def _blocks_of_earlier_job(core: Core, file: JobFile) -> tuple[BlockReport, ...]
 
 
 def _planned_replicas(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> PlannedReplicas | None:
-    root = job.assignment_of(job.root)
+    root = job.root_assignment
     if root is None or not job.cuts_model:
         return None
     replicas = PlannedReplicas(task=root.task, node=root.node)

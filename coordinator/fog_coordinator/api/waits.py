@@ -3,9 +3,8 @@
 The deadlines come from the functions that the coordinator itself acts on (`plan_recovery`, `drain_deadline` and
 `grace_deadline`), so a sentence says what will really happen.
 
-A task is *live* if it is believed to be running, in which case its `incarnation` is not 0. It is `movable` unless its
-training data binds it to its node, and a `dataless_slot` is a trainer's place that has no such data. In a `lockstep`
-job all tasks must advance together.
+A task is `movable` unless its training data binds it to its node, and a `dataless_slot` is a trainer's place that has
+no such data. In a `lockstep` job all tasks must advance together.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ def job_waits(core: Core, now: float, job: Job) -> list[JobWait]:
     root_report, root_node = root_state(core, job) or (None, None)
     root_finished = root_report and root_report.finished
     if job.stop_reason and not root_finished:  # the root was asked to finish early
-        assignment = job.assignment_of(job.root)
+        assignment = job.root_assignment
         nodes = (assignment.node,) if assignment else ()
         waits.append(JobWait(f"{job.stop_reason}; waiting for the model from {format_list(nodes)}", nodes, now))
     if root_report and root_node:
@@ -341,7 +340,7 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
 
 def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
     """Return the root task's reported state and its node, or None unless it is live there."""
-    assignment = job.assignment_of(job.root)
+    assignment = job.root_assignment
     if assignment and assignment.incarnation and (node := core.node_table.get(assignment.node)):
         return (state, node) if (state := task_state(job, assignment, node)) else None
     return None

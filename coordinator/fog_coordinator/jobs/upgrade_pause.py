@@ -35,7 +35,7 @@ def uninformed_nodes(job: Job, node_table: NodeTable) -> list[str]:
 def pause_or_resume(now: float, fleet_state: FleetState) -> None:
     """A paused job also waits for an outdated node that is away, as each is during its upgrade."""
     node_table = fleet_state.node_table
-    for job in [entry.job for entry in fleet_state.job_table.live if not entry.job.serves]:
+    for job in [job for job in fleet_state.job_table.live_jobs if not job.serves]:
         if job.state in PLACED_STATES and uninformed_nodes(job, node_table):
             pausing.pause(now, job, fleet_state, PAUSED_FOR_UPGRADE)
         elif (job.state, job.reason) == (PAUSED, PAUSED_FOR_UPGRADE) and not outdated_nodes(job, node_table):

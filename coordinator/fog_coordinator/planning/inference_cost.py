@@ -13,11 +13,11 @@ job's objective. The search itself is in `chain_search`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from itertools import accumulate, pairwise, product
+from itertools import accumulate, pairwise
 from math import ceil
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -48,55 +48,52 @@ MAX_UTILISATION: Final = 0.95
 LOW_BATTERY_TIE_WEIGHT: Final = 1e-6
 """If any node has a low battery, the energy of those nodes is minimised, and the job's objective has only this weight.
 """
-P = TypeVar("P", bound=Hashable)
 
 
-class Segment(Struct, Generic[P], frozen=True):
-    """The blocks `start` to `stop - 1`, on one location of a stage."""
+class Segment(Struct, frozen=True):
+    """The blocks `start` to `stop - 1`, on the location of a stage."""
 
     stage: int
-    location: P
+    location: str
     start: int
     stop: int
 
 
-class PricedChain(Struct, Generic[P], frozen=True):
+class PricedChain(Struct, frozen=True):
     price: float
-    segments: tuple[Segment[P], ...]
+    segments: tuple[Segment, ...]
 
 
-PriceFunction = Callable[[Segment[P], Segment[P] | None], float | None]
+PriceFunction = Callable[[Segment, Segment | None], float | None]
 """Maps (segment, previous segment) to the price that the segment adds, including the transfer, or None if impossible.
 
 It may read only `stage`, `location` and `stop` of the previous segment, whose `start` is not decided yet.
 """
 
 
-def best_chains(
-    blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction[P], *, keep: int = 1
-) -> list[PricedChain[P]]:
+def best_chains(blocks: int, locations: Sequence[str], price: PriceFunction, *, keep: int = 1) -> list[PricedChain]:
     """Return the `keep` cheapest chains that place all blocks, cheapest first, or [] if there is none.
 
     Split inference uses this to divide a model's layers between nodes. Blocks 0..n-1 are cut into segments of
-    consecutive blocks, which together form a chain. The segments go to stages in order. Each stage offers some
-    locations, and may be skipped. A segment's price may depend on its location, its blocks and the previous segment's
+    consecutive blocks, which together form a chain. The segments go to stages in order. Each stage is one of
+    `locations`, and may be skipped. A segment's price may depend on its location, its blocks and the previous segment's
     location, so that the transfer between them is priced exactly. A chain's price is the sum over its segments.
 
     To find the best `keep` chains, it is enough to keep the `keep` cheapest prefixes for each (blocks placed, last
     location), because the rest of a chain does not depend on how that state was reached. That takes O(n² k² keep)
     prices for k locations in all.
     """
-    # For each stage, the cheapest prefixes that end there, by (blocks placed, location). A stage may extend the
+    # For each stage, the cheapest prefixes that end there, by the number of blocks placed. A stage may extend the
     # prefixes of any earlier stage, which is how stages are skipped.
-    chains_by_stage: list[dict[tuple[int, P], list[PricedChain[P]]]] = []
-    for stage, locations in enumerate(stages):
-        stage_chains: dict[tuple[int, P], list[PricedChain[P]]] = {}
-        for location, stop in product(locations, range(1, blocks + 1)):
+    chains_by_stage: list[dict[int, list[PricedChain]]] = []
+    for stage, location in enumerate(locations):
+        stage_chains: dict[int, list[PricedChain]] = {}
+        for stop in range(1, blocks + 1):
             first_segment = Segment(stage, location, 0, stop)
             first_price = price(first_segment, None)
             chains = [] if first_price is None else [PricedChain(first_price, (first_segment,))]
             for earlier_stage in reversed(chains_by_stage):
-                for (placed_blocks, _), prefixes in earlier_stage.items():
+                for placed_blocks, prefixes in earlier_stage.items():
                     if placed_blocks >= stop:
                         continue
                     segment = Segment(stage, location, placed_blocks, stop)
@@ -107,15 +104,9 @@ def best_chains(
                             PricedChain(chain.price + added_price, (*chain.segments, segment)) for chain in prefixes
                         ]
             if chains:
-                stage_chains[stop, location] = sorted(chains, key=lambda chain: chain.price)[:keep]
+                stage_chains[stop] = sorted(chains, key=lambda chain: chain.price)[:keep]
         chains_by_stage.append(stage_chains)
-    complete_chains = [
-        chain
-        for stage_end in chains_by_stage
-        for (placed_blocks, _), prefixes in stage_end.items()
-        if placed_blocks == blocks
-        for chain in prefixes
-    ]
+    complete_chains = [chain for stage_chains in chains_by_stage for chain in stage_chains.get(blocks, ())]
     return sorted(complete_chains, key=lambda chain: chain.price)[:keep]
 
 
@@ -199,13 +190,13 @@ class ChainCostModel:
         # the best one may have too many hops.
         bounds = sorted({*self._fixed_boundaries} or {0, *self._searched_cuts(), self._blocks})
 
-        def in_blocks(segment: Segment[str]) -> Segment[str]:
+        def in_blocks(segment: Segment) -> Segment:
             return Segment(segment.stage, segment.location, bounds[segment.start], bounds[segment.stop])
 
-        def price(segment: Segment[str], previous: Segment[str] | None) -> float | None:
+        def price(segment: Segment, previous: Segment | None) -> float | None:
             return self._allowed_price(in_blocks(segment), previous and in_blocks(previous))
 
-        priced_chains = best_chains(len(bounds) - 1, [[task] for task in self._tasks], price, keep=len(self._tasks))
+        priced_chains = best_chains(len(bounds) - 1, list(self._tasks), price, keep=len(self._tasks))
         # Stage 0 is the entry, and each later segment is a hop to the helper that its `location` names.
         chains = (
             tuple(Hop(segment.location, bounds[segment.start]) for segment in priced_chain.segments if segment.stage)
@@ -253,14 +244,14 @@ class ChainCostModel:
             for block, flop_count in enumerate(flops)
         ]
 
-    def _segments(self, chain: SegmentChain) -> list[tuple[Segment[str], Segment[str] | None]]:
+    def _segments(self, chain: SegmentChain) -> list[tuple[Segment, Segment | None]]:
         spans = [(task, chain.blocks_of(task, self._blocks)) for task in chain.tasks]
         segments = [
             Segment(stage, task, blocks.start, blocks.stop) for stage, (task, blocks) in enumerate(spans) if blocks
         ]
         return list(zip(segments, [None, *segments], strict=False))
 
-    def _allowed_price(self, segment: Segment[str], previous: Segment[str] | None) -> float | None:
+    def _allowed_price(self, segment: Segment, previous: Segment | None) -> float | None:
         """Return the segment's price, or None if the fixed cuts, or its node's policy or memory, rule it out."""
         task = self._tasks[segment.location]
         is_helper = segment.stage > 0
@@ -280,7 +271,7 @@ class ChainCostModel:
             return task.may_see_inputs and not (self._export.borders and keeps_first_block(self._export))
         return task.may_see_activations and (task.may_see_inputs or not self._carries_inputs[block])
 
-    def _price(self, segment: Segment[str], previous: Segment[str] | None) -> float:
+    def _price(self, segment: Segment, previous: Segment | None) -> float:
         cost, joules = self._cost(segment, previous)
         low_battery_tasks = {
             name for name, task in self._tasks.items() if task.battery is not None and task.battery < self._low_battery
@@ -290,10 +281,10 @@ class ChainCostModel:
             return price
         return sum(joules.get(name, 0.0) for name in low_battery_tasks) + LOW_BATTERY_TIE_WEIGHT * price
 
-    def _compute_s(self, segment: Segment[str]) -> float:
+    def _compute_s(self, segment: Segment) -> float:
         return self._cumulative_s[segment.location][segment.stop] - self._cumulative_s[segment.location][segment.start]
 
-    def _cost(self, segment: Segment[str], previous: Segment[str] | None) -> tuple[Cost, dict[str, float]]:
+    def _cost(self, segment: Segment, previous: Segment | None) -> tuple[Cost, dict[str, float]]:
         """Return the cost that the segment adds, and its joules by task."""
         task = self._tasks[segment.location]
         compute_s = self._compute_s(segment)

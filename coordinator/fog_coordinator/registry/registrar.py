@@ -209,7 +209,7 @@ class Registrar:
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
-        for job in (entry.job for entry in self._job_table.live):  # the version's export may have been replaced since
+        for job in self._job_table.live_jobs:  # the version's export may have been replaced since
             served_versions = job.serving.all_versions if job.serving else ()
             served_files = (file for served in served_versions for file in files_of(served.export))
             yield from (file.digest for file in (*job.files, *served_files))

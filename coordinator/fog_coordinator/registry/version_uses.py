@@ -25,7 +25,7 @@ def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> 
     The purpose is "code" for a module, and "input" for weights that a job starts from.
     """
     uses = defaultdict[str, list[ModelUse]](list)
-    for job in (entry.job for entry in job_table.live):
+    for job in job_table.live_jobs:
         for name, number in sorted(job.model_versions()):
             states = {assignment.node: serving_state(job, nodes.get(assignment.node)) for assignment in job.assignments}
             serving_nodes = tuple(

@@ -557,7 +557,7 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         job.started_at = now - table.age_s if has_begun else None
         job.paused_at = now if has_begun and not is_live else None
         job.paused_s = 0.0
-    # A free task is one that may run on any node. Its index is its number among the tasks of its role.
+    # A free task's index is its number among the tasks of its role.
     task_indices = {task.task: task.index for task in free_tasks(file, method)}
     job.spec = table.spec
     job.planned_settings = {}

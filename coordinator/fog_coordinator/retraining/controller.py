@@ -92,8 +92,7 @@ def step_loop(core: Core, now: float, loop: Loop) -> None:
 
 def serving_job_of(core: Core, model: str) -> Job | None:
     """Return the live job that serves the model, or None."""
-    jobs = (entry.job for entry in core.job_table.live)
-    return next((job for job in jobs if job.serving is not None and job.serving.model == model), None)
+    return next((job for job in core.live_jobs if job.serving is not None and job.serving.model == model), None)
 
 
 def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: str) -> str:

@@ -103,7 +103,7 @@ class InferenceAccess:
         revoked = self._fleet_state.revocations.revoked_operators
         if not revoked:
             return
-        for job in [entry.job for entry in self._fleet_state.job_table.live]:
+        for job in self._fleet_state.job_table.live_jobs:
             job.ingress = {user: roles for user, roles in job.ingress.items() if user not in revoked}
             names = [user for user in job.published_ingress if user in revoked]
             if names and job.is_in_progress and job.assignments:
@@ -125,7 +125,7 @@ class InferenceAccess:
 
     def _jobs_serving(self, model: str, version_number: int, node: str) -> list[Job]:
         """Return the unpaused jobs that serve the model. Version 0 and an empty `node` each match any."""
-        serving_jobs = [entry.job for entry in self._fleet_state.job_table.live if entry.job.serves]
+        serving_jobs = [job for job in self._fleet_state.job_table.live_jobs if job.serves]
         reference = f"{model}:{version_number}" if version_number else model
         jobs = [
             job

@@ -33,9 +33,9 @@ from fog_common.ids import Id
 from fog_common.system.credentials import resolve_config_path, user_state_dir
 from fog_common.urls import REDACTED, without_password
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
+from fog_common.wire.types import WaitSeconds
 from fog_coordinator.state.timeouts import Rules
 
-Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 MAX_ADDRESSES: Final = 20
 """Each takes up to three threads, and systemd allows the service 128."""
 RESTRICTING_KEYS: Final = ("nodes.*.rights", "operators", "identity", "metrics.host")
@@ -129,25 +129,25 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     and the others stand by. Of several servers (`HOST:PORT,HOST:PORT`), they use the first that accepts writes.
     """
 
-    heartbeat_s: Seconds = 5.0
+    heartbeat_s: WaitSeconds = 5.0
     """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three
     missed heartbeats plus 5 s. While it trains on a steady link, `return_s` or two heartbeats, whichever is longer,
     plus 3 s are enough.
     """
-    move_after_s: Seconds = 5.0
+    move_after_s: WaitSeconds = 5.0
     """How many seconds after the loss of a node its tasks without data move to a node that holds a replica of their
     checkpoint.
     """
-    orphan_after_s: Seconds = 60.0
+    orphan_after_s: WaitSeconds = 60.0
     """How many seconds after the loss of a node its tasks that never wrote a checkpoint restart from scratch elsewhere.
     The node's data slot then becomes free for another node.
     """
-    return_s: Seconds = 10.0
+    return_s: WaitSeconds = 10.0
     """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it
     returns with its update. If workers start slowly, the round waits for twice the last start-up time, but at most
     3 s longer, except in `fcddt`.
     """
-    finish_s: Seconds = 15.0
+    finish_s: WaitSeconds = 15.0
     """How many seconds a node with data may take to finish its round when it is draining (handing over its work). Keep
     it below the agents' `drain_s`.
     """

@@ -1,7 +1,6 @@
 """Invariants of the coordinator's jobs that hold after every event. Tests and fault-injection runs check them.
 
-A task is *live* while it has an incarnation, the non-zero number of the worker process that runs it. `roster` has the
-node of each slot. The job's *clock* counts the time for which it has run.
+`roster` has the node of each slot. The job's *clock* counts the time for which it has run.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ def missing_update_lines(entry: JobEntry) -> list[str]:
             rounds = f"the last {rounds}"
         if missing.expected_rounds < entry.history.newest_round:
             rounds += " in which it was expected"
-        if missing.missed_rounds >= missing.expected_rounds and is_from_sums(entry.job.spec.get("model") or {}):
+        if missing.missed_rounds >= missing.expected_rounds and is_from_sums(entry.job.model_section):
             rounds += ", so the model lacks its examples"
         problems.append((missing.node, f"contributed nothing in {rounds}: {missing.reason}"))
     return [f"{format_list(list(group.nodes))} {group.text}" for group in group_similar(problems)]

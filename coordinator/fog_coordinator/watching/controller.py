@@ -46,7 +46,7 @@ def step_watch(core: Core, now: float, watch: SourceWatch) -> None:
 
 def stop(core: Core, now: float, watch: SourceWatch, failure: str = "") -> None:
     """A watch without a model will begin anew. Any other keeps all that it has learned."""
-    for job in [entry.job for entry in core.job_table.live]:
+    for job in core.live_jobs:
         if job.id == watch.job:
             job_commands.stop(core, now, job)
         elif job.token.endswith(watch.token("train")):

@@ -7,10 +7,11 @@ al. 2021), server momentum (Hsu et al. 2019) and FedProx (Li et al. 2020).
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
+from fog_common.wire.types import RatioBelowOne
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import BlockName, Count, NonNegative, Positive
 
@@ -18,7 +19,6 @@ START_LOSS: Final = "start_loss"
 """The metric of an update that gives the loss of its first batch, that is, of the round's model on the node's data."""
 INITIAL_AUTO_STEPS: Final = 10
 """Local steps of the first round with `local_steps: auto`."""
-Decay = Annotated[float, Meta(ge=0, lt=1)]
 
 
 class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -33,9 +33,9 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """The learning rate of `server_optimizer`. If it is left out, it is 0.01 for `adam` and `yogi`, and 1 - `beta1` for
     `momentum` in asynchronous rounds.
     """
-    beta1: Decay = 0.9
+    beta1: RatioBelowOne = 0.9
     """The momentum for `server_optimizer: momentum`, or the decay of the first moment for `adam` and `yogi`."""
-    beta2: Decay = 0.99
+    beta2: RatioBelowOne = 0.99
     """For `server_optimizer: adam` or `yogi`, the decay of the second moment."""
     eps: Positive = 1e-3
     """For `server_optimizer: adam` or `yogi`, the constant that is added to the square root of the second moment."""

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.types import Builtins
+from fog_common.wire.types import Builtins, PositiveRatio
 from fog_learning.environments.spaces import Spaces
 
 EpisodeSteps = Annotated[int, Meta(ge=1, le=10_000)]
@@ -78,7 +78,7 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
     """The number of the layout. Each number places the clusters and users differently."""
     spread: _Length = 1.0
     """The largest distance of a user from the centre of its cluster."""
-    requests: Annotated[float, Meta(gt=0, le=1)] = 0.6
+    requests: PositiveRatio = 0.6
     """The probability that a user in a busy cluster makes a request in a step. A request that is not served in the same
     step is lost.
     """

@@ -13,9 +13,9 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.wire.control.task_progress import CodecChanges
+from fog_common.wire.types import PositiveRatio
 from fog_learning.job.compression_scheme import Scheme
 
-KeptFraction = Annotated[float, Meta(gt=0, le=1)]
 PARAMETERISED_CODECS: Final = ("quantize", "topk", "ternary", "tcs", "lowrank")
 
 
@@ -24,11 +24,11 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     quantize: Literal[8, 4, 2, 1] | None = None
     """Quantises each value to this many bits."""
-    topk: KeptFraction | None = None
+    topk: PositiveRatio | None = None
     """Sends only this fraction of the values, choosing those with the largest magnitude."""
-    ternary: KeptFraction | None = None
+    ternary: PositiveRatio | None = None
     """Like `topk`, but sends only the signs of the chosen values and one shared magnitude."""
-    tcs: KeptFraction | None = None
+    tcs: PositiveRatio | None = None
     """Sends this fraction of the values by time-correlated sparsification, in which both ends already know most of the
     positions. It cannot be used for activations.
     """

@@ -16,17 +16,17 @@ from msgspec import UNSET, Meta
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
+from fog_common.wire.types import RatioBelowOne
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import JobFile
 
 STRATEGY_MODULE: Final = "fog_learning.strategies.flower"
 _Rate = Annotated[float, Meta(ge=0, le=1e12)]
-_Decay = Annotated[float, Meta(ge=0, lt=1)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _ADAPTIVE_PARAMETERS: Final = {
     "eta": _Rate,
-    "beta_1": _Decay,
-    "beta_2": _Decay,
+    "beta_1": RatioBelowOne,
+    "beta_2": RatioBelowOne,
     "tau": Annotated[float, Meta(gt=0, le=1e12)],
 }
 STRATEGY_PARAMETERS: Final[dict[str, dict[str, Any]]] = {

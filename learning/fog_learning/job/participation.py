@@ -12,6 +12,8 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
+from fog_common.wire.types import PositiveRatio
+
 EXPLORE_EVERY: Final = 5
 """Once in this many rounds, the rule `fast` chooses the slots that have waited longest instead."""
 
@@ -61,7 +63,7 @@ def random_draw(seed: int, round_number: int, slot: int) -> float:
 
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):
-    fraction: Annotated[float, Meta(gt=0, le=1)] | None = None
+    fraction: PositiveRatio | None = None
     """The fraction of the live nodes with data that train in a round, rounded up. In asynchronous rounds, that train at
     a time.
     """

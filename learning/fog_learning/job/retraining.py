@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.types import RatioBelowOne
 
 
 class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
@@ -19,7 +20,7 @@ class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
     and classes. A classifier that is trained with the method `fedavg`, `fog` or `gossip` also gets the labelled
     examples that each node has captured while serving NAME, unless the job moves examples between nodes.
     """
-    old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
+    old_rows: RatioBelowOne = 0.5
     """The fraction of each batch that comes from `data`, so that the model does not forget. With `0` the nodes need no
     data set. Differential privacy per row samples all examples alike, and a Learner mixes them itself.
     """

@@ -21,7 +21,7 @@ from msgspec.structs import force_setattr, replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.types import MAX_ITEMS
+from fog_common.wire.types import MAX_ITEMS, PositiveRatio, RatioBelowOne, WaitSeconds
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
 from fog_learning.job.contributions import ContributionRule, Contributions
@@ -89,7 +89,7 @@ class PersonalisedModelsSection(Struct, frozen=True, forbid_unknown_fields=True)
     its node, as `models/JOB.safetensors` in the agent's state folder. `nowhere` discards them. If it is left out, it is
     `nodes` for `fedavg` with `layers`, and `result` for other methods.
     """
-    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
+    wait_s: WaitSeconds = 120.0
     """How many seconds the job waits for the nodes' models at its end."""
     most_mb: Annotated[int, Meta(ge=1, le=16_000)] = 1000
     """The largest total size of the models in the result, in MB. The root's node and the coordinator hold them all in
@@ -109,7 +109,7 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
     and `poisson` follows a Poisson distribution. `live` takes the examples that were added to the node's files since
     the last round.
     """
-    part: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    part: PositiveRatio = 1.0
     """The fraction of a node's examples that arrives over all intervals, on average."""
 
     def __post_init__(self) -> None:
@@ -123,7 +123,7 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
 class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
     """Each node shares a part of its rows for all others to train on (Zhao et al. 2018)."""
 
-    part: Annotated[float, Meta(gt=0, le=1)] = 0.05
+    part: PositiveRatio = 0.05
     """The fraction of each node's training examples that is shared. The sample has as equal a number of each class as
     the node's data allow.
     """
@@ -149,7 +149,6 @@ class PublicData(Struct, frozen=True, forbid_unknown_fields=True):
 Count = Annotated[int, Meta(ge=1)]
 Positive = Annotated[float, Meta(gt=0)]
 NonNegative = Annotated[float, Meta(ge=0)]
-Fraction = Annotated[float, Meta(gt=0, le=1)]
 BlockName = Annotated[str, Meta(pattern=r"^[^,]+$", description="the name of a block of the model")]
 ClassMetric = Annotated[
     str,
@@ -319,7 +318,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     """The learning rate. If it is left out, it is 0.001 for `adam` and `adamw`. For a pretrained model with `train: all` it
     is 0.00002, and the default optimiser is then `adam`.
     """
-    momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    momentum: RatioBelowOne = 0.0
     """The momentum of `sgd`."""
     weight_decay: NonNegative = 0.0
     """The weight decay. Set it when you use `adamw`, because the default here is 0, unlike in torch."""
@@ -344,7 +343,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     `balanced`, which makes each weight inversely proportional to the frequency of the class in the node's training
     data. Evaluation reports the unweighted loss.
     """
-    label_smoothing: Annotated[float, Meta(ge=0, lt=1)] | UnsetType = UNSET
+    label_smoothing: RatioBelowOne | UnsetType = UNSET
     """The fraction of each target that is spread over all classes in the training loss. Evaluation reports the loss
     without smoothing.
     """
@@ -352,7 +351,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     """With `bfloat16`, the forward pass of training runs under autocast, while weights, gradients and evaluation stay
     in float32. This saves time only on hardware with bfloat16 instructions.
     """
-    batch_shares: dict[Id, Annotated[float, Meta(gt=0, le=1)]] | UnsetType = UNSET
+    batch_shares: dict[Id, PositiveRatio] | UnsetType = UNSET
     """The share of `batch_size` that each slow node trains on, by the node's name, as in `{pi-3: 0.25}`. Such a node takes
     the same steps on smaller batches, and its update counts in full. The last tenth of the rounds, at most three, have
     full batches. If it is left out, the coordinator chooses the shares from the nodes' speeds. With `{}`, all nodes
@@ -425,7 +424,7 @@ class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
 class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     """Conditions under which a round closes, and the treatment of later updates."""
 
-    quorum: Fraction = 1.0
+    quorum: PositiveRatio = 1.0
     """The fraction of the live nodes with data that must answer before a round can close at the adaptive deadline. It
     is rounded down, to at least one node, so 0.8 of 4 nodes is 3. With 1.0, a round waits for every node or until
     `deadline_s`.
@@ -487,7 +486,7 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     of the nodes with data, so that the root does not need torch. That sends one more model for each evaluation, and
     cannot be combined with `data.local`.
     """
-    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
+    wait_s: WaitSeconds = 120.0
     """With `by: data_node`, how many seconds the root waits for one evaluation. After that, the rounds that are waiting
     stay unevaluated. With `where: federated` in asynchronous rounds, the root then uses the answers that it has.
     """

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct, field
 
 from fog_common.wire.files.projects import ShippedProject
+from fog_common.wire.types import WaitSeconds
 from fog_learning.job.learner import Reference
 
 EntryName = Annotated[
@@ -32,7 +33,7 @@ class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     """
     arguments: dict[str, Any] = {}
     """Keyword arguments for the Strategy."""
-    timeout_s: Annotated[float, Meta(gt=0, le=86_400)] = 600.0
+    timeout_s: WaitSeconds = 600.0
     """How many seconds one call of the Strategy may take."""
     project: str = ""
     """The folder with your code, relative to the job file. It is sent to the node that aggregates. If it is left out,

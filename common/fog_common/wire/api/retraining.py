@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate
 from fog_common.wire.security.privacy import JobPrivacy
-from fog_common.wire.types import Finite, NonNegativeInt, ShortStr, Text
+from fog_common.wire.types import Finite, NonNegativeInt, PositiveRatio, RatioBelowOne, ShortStr, Text
 
 CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]
 ACTIVE_CYCLE_PHASES: Final = ("training", "exporting", "gating")
@@ -28,7 +28,7 @@ class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
     """How many new labels a cycle needs, on all nodes together. Without `accuracy_below` and `every_s`, that is all it
     needs.
     """
-    accuracy_below: Annotated[float, Meta(gt=0, le=1)] | UnsetType = UNSET
+    accuracy_below: PositiveRatio | UnsetType = UNSET
     """With enough new labels, a cycle begins if the served version's accuracy over all nodes is below this."""
     every_s: Seconds | UnsetType = UNSET
     """With enough new labels, a cycle begins this many seconds after the last one began, whatever the accuracy."""
@@ -45,7 +45,7 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The training job of each cycle, with the keys of a job file. It runs under the model's name, on the serving nodes
     that capture.
     """
-    old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
+    old_rows: RatioBelowOne = 0.5
     """The fraction of each batch that comes from the job's `data`, as in `retrain.old_rows` of a job file."""
     trigger: Trigger = Trigger()
     """When a cycle begins."""

@@ -29,6 +29,7 @@ from fog_common.wire.types import (
     Names,
     NonNegativeFloat,
     NonNegativeInt,
+    PositiveRatio,
     ShortStr,
     ShortStrs,
     SlotNumber,
@@ -121,7 +122,7 @@ class LearnerCosts(Struct, frozen=True):
     """The estimated duration of a round."""
     memory_bytes: NonNegativeInt
     """The peak memory of the Learner's process, plus the copies of its state that the worker holds."""
-    min_batch_share: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    min_batch_share: PositiveRatio = 1.0
     """What the Learner's method of this name returns."""
 
 

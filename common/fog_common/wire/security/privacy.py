@@ -10,7 +10,16 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.types import IdOrNone, Items, NonNegativeFloat, NonNegativeInt, Ratio, ShortStr, Text
+from fog_common.wire.types import (
+    IdOrNone,
+    Items,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveRatio,
+    Ratio,
+    ShortStr,
+    Text,
+)
 
 Unit = Literal["row", "node"]
 """What the guarantee protects: a single row of data, or all the data of one node."""
@@ -46,7 +55,7 @@ class PrivacyLedgerState(Struct, frozen=True):
 PrivacyLedgerStates = Items[PrivacyLedgerState]
 
 
-NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
+NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], PositiveRatio]
 """The (noise multiplier σ, sampling rate) of a training step with differential privacy."""
 LINEAGE_ORDERS: Final = (*range(2, 17), 20, 24, 28, 32, 40, 48, 64, 96, 128, 192, 256)
 """The orders at which Rényi differential privacy (RDP) is tracked. A curve has one value for each. Model cards store

@@ -1,6 +1,6 @@
 """A job as the coordinator knows it, which is also its row in the journal.
 
-A task is *live* while a worker runs it, and its *successor* is the node to which it is about to move.
+A task's *successor* is the node to which it is about to move.
 
 Where a field has `name=`, that is its name in the journal.
 """

@@ -294,6 +294,11 @@ class JobTable:
         return [entry for entry in self._entries.values() if entry.job.state not in ENDED_STATES]
 
     @property
+    def live_jobs(self) -> list[Job]:
+        """The jobs that have not ended."""
+        return [entry.job for entry in self.live]
+
+    @property
     def placed(self) -> list[JobEntry]:
         """The entries whose job currently occupies nodes."""
         return [entry for entry in self._entries.values() if entry.job.state in PLACED_STATES]

@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.types import RatioBelowOne
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import Count
@@ -43,7 +44,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """
     tail: Count = 1
     """With `u_shaped`, the number of blocks at the end of the model that run on the nodes."""
-    straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    straggler_rate: RatioBelowOne = 0.0
     """The fraction of the live nodes that a step need not wait for. If the nodes' data differs, a value above 0 biases
     the model towards the fast nodes.
     """

@@ -11,8 +11,9 @@ from typing import Literal
 
 from msgspec import Struct, field
 
+from fog_common.wire.types import PositiveRatio
 from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, OptimizerSettings
-from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NonNegative
+from fog_learning.job.sections import MAX_NODES, BlockName, Count, NonNegative
 from fog_learning.protocols.consensus.settings import Consensus
 from fog_learning.protocols.offload.movement.descriptor import Movement, PlanningMethod
 from fog_learning.protocols.tree.mode_choice import LinkCosts, Objective
@@ -43,7 +44,7 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     them from a neighbour where possible: in `d2d` mode all members but one do, and in `vertical` mode those that join
     during a round.
     """
-    clusters: Fraction = 1.0
+    clusters: PositiveRatio = 1.0
     """The fraction of the clusters under each parent that take part in a round. Trainers directly under the parent
     always take part.
     """

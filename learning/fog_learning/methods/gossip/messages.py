@@ -16,8 +16,18 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import ExpiringMessage, Metrics, Ref
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import MAX_FLEET_ITEMS, Names, NonNegativeFloat, NonNegativeInt, Round, ShortStr, Text
-from fog_learning.job.sections import Count, Fraction, NonNegative
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    Names,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveRatio,
+    Round,
+    ShortStr,
+    Text,
+    WaitSeconds,
+)
+from fog_learning.job.sections import Count, NonNegative
 from fog_learning.protocols.consensus.member import ContactTimes, Epoch
 from fog_learning.protocols.consensus.settings import Consensus
 
@@ -41,13 +51,13 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """
     sketch_every: Count = 1
     """The number of rounds between measurements of the distance between the peers' models."""
-    consensus_step: Fraction | None = None
+    consensus_step: PositiveRatio | None = None
     """With `compression`, how far a peer moves in one turn towards the compressed copies of its neighbours' models. Too
     large a step diverges. The default depends on the codec. For `topk` and `ternary`, it is twice the fraction of
     values that they keep, but at most 0.5. For `quantize` with 1 or 2 bits, it is 0.5. With `lowrank`, you must set it.
     Otherwise it is 1.
     """
-    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
+    wait_s: WaitSeconds = 300.0
     """How many seconds the observer waits for an online peer's last model, or for its part of a federated evaluation,
     before it goes on without it. Up to four models travel at a time, so raise it if four take longer than this on your
     slowest link.

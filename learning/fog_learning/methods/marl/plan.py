@@ -11,10 +11,10 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.types import Ratio
+from fog_common.wire.types import PositiveRatio, Ratio
 from fog_learning.environments.settings import EnvironmentSettings, UavSettings, joint_spaces
 from fog_learning.environments.spaces import Spaces
-from fog_learning.job.sections import Count, Fraction, JobFile
+from fog_learning.job.sections import Count, JobFile
 
 MAX_AGENTS: Final = 256
 MAX_EPISODES: Final = 1024
@@ -27,7 +27,7 @@ class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
     """The probability of a random action at the start."""
     last: Ratio = 0.05
     """The probability of a random action once it has stopped falling."""
-    over: Fraction = 0.5
+    over: PositiveRatio = 0.5
     """The fraction of the rounds after which the probability reaches `last`."""
 
     def epsilon(self, round_number: int, rounds: int) -> float:
@@ -42,7 +42,7 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple
     of it.
     """
-    step: Fraction = 0.1
+    step: PositiveRatio = 0.1
     """The fraction of the distance to a trial's final weights by which the initial weights move."""
 
 

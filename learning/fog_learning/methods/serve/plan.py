@@ -12,7 +12,7 @@ from msgspec import Meta
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH
 from fog_common.wire.serving.sources import MAX_SOURCES
-from fog_common.wire.types import Names
+from fog_common.wire.types import Names, PositiveRatio, WaitSeconds
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.op_table import AgreeBy
@@ -42,14 +42,14 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """How many answers to requests with an id are cached, so that a repeated request is not computed again."""
     remember_mb: Annotated[int, Meta(ge=1, le=1024)] = 2
     """The largest total size of the cached answers, in MB. They take about four times as much memory."""
-    remember_s: Annotated[float, Meta(gt=0, le=86_400)] = 300.0
+    remember_s: WaitSeconds = 300.0
     """How many seconds an answer stays cached."""
     run_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = 256
     """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with
     status 500. This memory is not reserved, so include it in `resources.memory_mb`. Beyond 64 MB, a run gets at
     most half of the memory that was free when the model was loaded.
     """
-    shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
+    shadow_budget: PositiveRatio = 0.2
     """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled
     examples. A node without requests works through its labelled examples at full speed.
     """
@@ -79,7 +79,7 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """
     count_classes: Names = ()
     """The classes that a detector reports for `sources`. By default it reports all. Requests are not affected."""
-    min_score: Annotated[float, Meta(gt=0, le=1)] | None = None
+    min_score: PositiveRatio | None = None
     """The score from which a detector's box counts for `sources`. `null` keeps the model's own, which requests always
     get.
     """

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from fog_common.wire.types import Ratio
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Count, NonNegative, Positive
 from fog_learning.protocols.consensus.graphs import Graph, GraphKind, make_graph
@@ -24,7 +25,7 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """For `geometric`, the largest distance between linked members."""
     degree: Annotated[int, Meta(ge=2)] = 4
     """For `small_world`, the number of neighbours of each member before rewiring."""
-    rewire: Annotated[float, Meta(ge=0, le=1)] = 0.2
+    rewire: Ratio = 0.2
     """For `small_world`, the probability that a link is rewired."""
     turns: Annotated[int, Meta(ge=0, le=100_000)] | Literal["auto"] = 0
     """The number of turns, in each of which every member averages with its neighbours once. With 0, it is the number

@@ -23,7 +23,7 @@ class Instance:
         self.blocks, self.stages = blocks, stages
         self.speed, self.room, self.link = speed, capacity, link
 
-    def price(self, segment: Segment[str], before: Segment[str] | None) -> float | None:
+    def price(self, segment: Segment, before: Segment | None) -> float | None:
         work = self.blocks[segment.start : segment.stop]
         if sum(size for _, size, _ in work) > self.room[segment.location]:
             return None
@@ -34,41 +34,35 @@ class Instance:
             seconds += self.blocks[segment.start - 1][2] * self.link[before.location, segment.location]
         return seconds
 
-    def everything(self) -> list[PricedChain[str]]:
-        """All plans: each block says its stage, stages do not go back; each stage that is used says its place."""
+    def everything(self) -> list[PricedChain]:
+        """All plans: each block says its stage, stages do not go back."""
         chains = []
         n = len(self.blocks)
         for stages_of in product(range(len(self.stages)), repeat=n):
             if list(stages_of) != sorted(stages_of):
                 continue
-            used = sorted(set(stages_of))
-            for places in product(*(self.stages[stage] for stage in used)):
-                segments, price = [], 0.0
-                for stage, place in zip(used, places, strict=True):
-                    first = stages_of.index(stage)
-                    segment = Segment(stage, place, first, first + stages_of.count(stage))
-                    extra = self.price(segment, segments[-1] if segments else None)
-                    if extra is None:
-                        break
-                    price += extra
-                    segments.append(segment)
-                else:
-                    chains.append(PricedChain(price, tuple(segments)))
+            segments, price = [], 0.0
+            for stage in sorted(set(stages_of)):
+                first = stages_of.index(stage)
+                segment = Segment(stage, self.stages[stage], first, first + stages_of.count(stage))
+                extra = self.price(segment, segments[-1] if segments else None)
+                if extra is None:
+                    break
+                price += extra
+                segments.append(segment)
+            else:
+                chains.append(PricedChain(price, tuple(segments)))
         return sorted(chains, key=lambda chain: chain.price)
 
 
 @st.composite
 def instances(draw) -> Instance:
     digit = st.integers(1, 9)
-    stages, names = [], []
-    for stage in range(draw(st.integers(1, 4))):
-        here = [f"s{stage}p{index}" for index in range(draw(st.integers(1, 3)))]
-        stages.append(here)
-        names += here
+    names = [f"s{stage}" for stage in range(draw(st.integers(1, 6)))]
     blocks = draw(st.lists(st.tuples(digit, digit, digit), min_size=1, max_size=5))
     return Instance(
         blocks,
-        stages,
+        names,
         {name: draw(digit) for name in names},
         {name: draw(st.integers(4, 40)) for name in names},
         {pair: draw(st.integers(0, 9)) for pair in product(names, names)},
@@ -88,7 +82,7 @@ def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
 
 
 def test_an_impossible_chain_has_no_plan():
-    assert best_chains(2, [["a"]], lambda segment, before: None) == []
+    assert best_chains(2, ["a"], lambda segment, before: None) == []
 
 
 @settings(max_examples=example_count(200))
