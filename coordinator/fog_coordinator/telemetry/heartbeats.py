@@ -6,6 +6,7 @@ labelled with their rounds. This module does no I/O.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from msgspec import UNSET
@@ -14,6 +15,8 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED_STATES, FAILED, PAUSED, PLACED_STATES, PREPARING, RUNNING
 from fog_common.wire.control.messages import Heartbeat, TaskState, WorkerState
+from fog_common.wire.data.boxes import MAX_BOXES
+from fog_common.wire.serving.monitoring import ClassCounts
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs.budgets import enforce_budgets
 from fog_coordinator.jobs.watchdog import Watchdog
@@ -25,6 +28,7 @@ from fog_coordinator.state.jobs.job_notes import record_notes
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.privacy_spent import record_noise
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.source_reports import believed_sources
 from fog_coordinator.state.jobs.worker_reports import (
     READY,
@@ -34,9 +38,9 @@ from fog_coordinator.state.jobs.worker_reports import (
 )
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import add_node_names, truncate_text
-from fog_coordinator.telemetry.class_counts import record_class_counts
 from fog_coordinator.telemetry.energy import forget_readings, share_energy
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed, record_crash, record_faults
+from fog_learning.serving.inference.answer_classes import AnswerClasses, answer_classes
 
 MAX_CRASHES: Final = 5
 """A job that is still preparing fails once a node's worker has crashed this many times."""
@@ -355,3 +359,32 @@ class HeartbeatHandler:
 def _failure_key(assignment: Assignment) -> str:
     """Return the key in `job.warned` for a failure of this instance of the task. A later instance has another key."""
     return f"{assignment.task} failed/{assignment.live_since_view}"
+
+
+def record_class_counts(now: float, entry: JobEntry, node: Node) -> None:
+    """Record the window in the node's last report, unless it is known already or cannot be true.
+
+    The names of the classes come from the coordinator's own record of the version.
+    """
+    job = entry.job
+    state = serving_state(job, node)
+    if job.serving is None or state is None or not state.monitor or not (reported := state.monitor.classes):
+        return
+    window = (node.workers[job.id].incarnation, reported.window)
+    if entry.activity.has_window(node.node, window):
+        return
+    served = next((each for each in job.serving.all_versions if each.version == reported.version), None)
+    classes = answer_classes(served.export.signature) if served else None
+    if classes is None or not _is_possible(reported, classes):
+        return
+    counts = Counter[str]()
+    for index, count in reported.counts.items():
+        counts[classes.names[index]] += count
+    entry.activity.add_classes(now, node.node, window, reported.answers, counts)
+
+
+def _is_possible(reported: ClassCounts, classes: AnswerClasses) -> bool:
+    max_total = reported.answers * (MAX_BOXES if classes.kind == "objects" else 1)
+    rounding = len(reported.counts) // 2
+    has_known_classes = all(index < len(classes.names) for index in reported.counts)
+    return has_known_classes and sum(reported.counts.values()) <= max_total + rounding

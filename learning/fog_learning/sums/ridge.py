@@ -2,11 +2,16 @@
 
 The server turns the sums into means and covariances (`ridge_moments.py`), and solves a ridge regression with a penalty
 that it chooses itself (`ridge_solution.py`). For classes, it makes calibrated scores of that (`ridge_classes.py`).
+
+Random features let it learn what is not linear. Each is the ReLU of a random combination of the standardised values.
+They are never trained, so the model is still fixed by one sum over the nodes. The values themselves pass through the
+same layer, so those sums hold the linear model too, and the server chooses between the two.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import sqrt
 from typing import Final
 
 import numpy as np
@@ -21,14 +26,19 @@ from fog_learning.models.sums_outputs import with_random_features
 from fog_learning.strategies.base import Arrays, Updates
 from fog_learning.sums.base import GroupSums, Reader, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.guard import guarded_sums
-from fog_learning.sums.random_features import random_layer, solve_with_or_without
 from fog_learning.sums.ridge_classes import class_layer
-from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Scaling, moments_of
-from fog_learning.sums.ridge_solution import solve_ridge
+from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Moments, Scaling, moments_of
+from fog_learning.sums.ridge_solution import Solution, solve_ridge
 
 PHOTO_DIMENSIONS: Final = 3
 MAX_CLASSES: Final = 2000
 """The server's memory grows with the square of the classes, and its time with their cube."""
+VALUE_OFFSET: Final = 32.0
+"""It is added to each value, so that the ReLU leaves it alone down to this many standard deviations below the mean."""
+MAX_ERROR_RATIO: Final = 0.75
+"""Random features are used if they lower the error to this share. They also fit the step between two classes that a
+line separates, which lowers the squared error a little and makes more answers wrong.
+"""
 
 
 class Ridge(SumsModel):
@@ -136,3 +146,27 @@ class Ridge(SumsModel):
         if len(self.spec.input_shape) == PHOTO_DIMENSIONS:
             return "common"
         return "each" if self.regression else "within_classes"
+
+
+def random_layer(shape: tuple[int, ...], seed: int) -> tuple[Array, Array]:
+    """Return the weight, which has this shape (features, values), and the bias."""
+    width, value_count = shape
+    rng = np.random.default_rng(seed % 2**64)
+    combinations = rng.normal(size=(width - value_count, value_count)) / sqrt(value_count)
+    weight = np.vstack([np.eye(value_count), combinations])
+    bias = np.concatenate([np.full(value_count, VALUE_OFFSET), rng.uniform(-1, 1, len(combinations))])
+    return weight, bias
+
+
+def solve_with_or_without(moments: Moments, value_count: int) -> Solution:
+    """Return the better regression: that on all features, or that on the first `value_count`."""
+    full = solve_ridge(moments)
+    values = slice(value_count)
+    linear = solve_ridge(
+        moments._replace(
+            covariance=moments.covariance[values, values], cross_covariance=moments.cross_covariance[values]
+        )
+    )
+    if full.error <= MAX_ERROR_RATIO * linear.error:
+        return full
+    return linear._replace(weight=np.pad(linear.weight, ((0, len(full.weight) - value_count), (0, 0))))

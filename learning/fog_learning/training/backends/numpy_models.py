@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -25,17 +25,21 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Op
 from fog_learning.core.registry import method_of
-from fog_learning.data import NoData
+from fog_learning.data import Dataset, NoData
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.merged_classes import needs_renumbering, renumbered_counts
-from fog_learning.job.sections import JobFile
+from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.job.sections import Data, JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.unknown import unknown_shapes
 from fog_learning.training.answer_counts import counts_answers
-from fog_learning.training.backends.array_rows import ArrayExamples
-from fog_learning.training.backends.base_features import BaseHost
+from fog_learning.training.backends.array_rows import ArrayExamples, ArrayRows, with_job_classes
+from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
+from fog_learning.training.backends.captured_rows import captured_dataset, read_captured_only, read_matching_version
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset, evaluates_centrally_here
-from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, encoded_spec, model_spec
-from fog_learning.training.backends.sums_rows import open_rows
+from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, encoded_spec, job_dataset, model_spec
+from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
+from fog_learning.training.captured import CAPTURED_DATASET_NAME
 from fog_learning.validation.job_reader import missing_shape_reason
 
 
@@ -166,3 +170,40 @@ class NumpyModelBackend(ArrayBackendDefaults, ABC):
                 for slot, slot_counts in self.examples.class_counts.items()
             }
             self.examples = replace(self.examples, classes=job_classes, class_counts=counts)
+
+
+def open_rows(
+    job: JobFile,
+    roster_size: int,
+    paths: Mapping[str, str],
+    weights: Mapping[str, str],
+    env: Mapping[str, str],
+    inherited: Inputs | None,
+    feature_cache: Path | None,
+    base_host: BaseHost,
+) -> ArrayRows:
+    """Return the node's rows, which are read when they are first needed. `TorchBackend` explains the arguments."""
+    base = frozen_base_of(job.model)
+    read = wrap_reader_for_pretrained(base, weights, load_dataset)
+    captured = None
+    if inherited and CAPTURED_DATASET_NAME in paths:
+        captured = captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights)
+    if job.retrain and not job.retrain.old_rows:
+        read = partial(read_captured_only, captured)
+        captured = None
+    if base is not None:
+        features = BaseFeatures(base, weights, job.resources.threads, feature_cache, base_host)
+        read = partial(features.read_as_features, read)
+        captured = captured and features.of_dataset(captured)
+
+    def read_section(data: Data) -> Dataset:
+        return with_job_classes(job_dataset(job, read, paths, env, data), rows.job_inputs)
+
+    def read_dataset() -> Dataset:
+        return read_section(job.data) if inherited is None else read_matching_version(inherited, read_section, job.data)
+
+    rows: ArrayRows = ArrayRows(job, roster_size, read_dataset)
+    if inherited is not None:
+        rows.apply_inputs(inherited)
+        rows.captured = captured
+    return rows
