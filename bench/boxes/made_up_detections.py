@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.boxes import Detections
 from fog_learning.training.box_metrics import boxes_partial_result
 

@@ -28,8 +28,8 @@ from bench.boxes.made_up_detections import reference_map
 from bench.pretrained import POLL_S, peak_memory_mb
 from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
+from fog_learning.array_type import Array
 from fog_learning.core.evaluation.box_histograms import unpack_histograms
-from fog_learning.data.array_type import Array
 from fog_learning.models.boxes import Detections
 from fog_learning.training.box_metrics import EVALUATION_MIN_SCORE, boxes_partial_result
 from foglearn.fleet.local_fleet import LocalFleet

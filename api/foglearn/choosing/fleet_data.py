@@ -21,6 +21,7 @@ from foglearn.choosing.local_data import BUILT_IN_LABELS, built_in_contents
 from foglearn.client import Client
 from foglearn.data_stats import summarise_tables
 from foglearn.datasets import missing_dataset_message
+from foglearn.job_polling import ask_recorders
 from foglearn.long_work import Log
 
 POLL_S: Final = 0.2
@@ -110,9 +111,7 @@ def _await_details(client: Client, name: str, nodes: Sequence[str], log: Log) ->
 
 
 def _read_recordings(client: Client, name: str, nodes: Sequence[str]) -> dict[str, RecordedDataset]:
-    request = ReadRecordings(secrets.token_hex(12), name, tuple(nodes))
-    while (report := client.ask(request)).pending:
-        time.sleep(POLL_S)
+    report = ask_recorders(client, ReadRecordings(secrets.token_hex(12), name, tuple(nodes)))
     return {node.node: dataset for node in report.nodes for dataset in node.datasets}
 
 

@@ -18,7 +18,7 @@ Terms:
 - A task *moves* when the coordinator places it on another node, where it is restored from a checkpoint.
 - The *spool* is a task's durable queue of sent messages that may have to be sent again.
 - The *placement table* is the coordinator's assignment of tasks to nodes. Its version number is the *view*, and each of
-  its rows is a `Peer`, which describes one task. A task is *live* while its worker is ready.
+  its rows is a `Peer`, which describes one task.
 
 The host (`fog_common.runtime.host.host`) guarantees the following:
 

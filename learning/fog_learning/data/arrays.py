@@ -15,7 +15,7 @@ from fog_learning.data.lazy import LazyRows
 if TYPE_CHECKING:
     import numpy as np
 
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
 
 BLOCK_ROWS: Final = 1024
 """Rows that are copied at a time."""

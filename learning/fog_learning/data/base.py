@@ -23,7 +23,7 @@ from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
 
 
 @dataclass(frozen=True, slots=True)

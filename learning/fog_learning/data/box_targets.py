@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
 
 
 def box_targets(boxes_by_photo: Sequence[Array]) -> Array:

@@ -14,7 +14,7 @@ import numpy as np
 from blake3 import blake3
 
 from fog_common.disclosure import Problem
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError
 
 DEFAULT_ID_COLUMN: Final = "id"

@@ -20,7 +20,7 @@ from fog_learning.data.arrays import check_fits_float32, float32_problem
 from fog_learning.data.base import AmbiguousDataError, DataError
 
 if TYPE_CHECKING:
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
 
 CLASS_INDEX_LIMIT: Final = 10_000
 """Integer labels below this are class indices. Larger ones are treated as class names."""

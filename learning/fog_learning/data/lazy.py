@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 if TYPE_CHECKING:
     import numpy as np
 
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
 
 LARGE_BYTES: Final = 64 << 20
 """Data sets up to this size are kept as plain arrays, from which batches are taken faster."""

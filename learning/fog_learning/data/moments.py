@@ -12,8 +12,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
+from fog_learning.array_type import Array
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
-from fog_learning.data.array_type import Array
 from fog_learning.data.base import Dataset
 from fog_learning.data.box_targets import label_map_shape
 from fog_learning.data.lazy import iter_row_blocks

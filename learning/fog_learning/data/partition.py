@@ -16,7 +16,7 @@ from fog_learning.data.random_streams import stream
 if TYPE_CHECKING:
     import numpy as np
 
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
     from fog_learning.job.sections import Partition
 
 

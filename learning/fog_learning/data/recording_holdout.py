@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import Dataset
 from fog_learning.data.random_streams import stream
 

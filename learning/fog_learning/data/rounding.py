@@ -11,7 +11,7 @@ from math import ceil, log2, sqrt
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 
 def rounded_moments(mean: float, variance: float, farthest: float, rows: float) -> tuple[float, float]:

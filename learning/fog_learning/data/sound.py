@@ -20,7 +20,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import MAX_SAMPLE_COUNT, MAX_SAMPLE_RATE, SoundInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.errors import DataError
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions, rows_of, shuffled_rows_by_class, stratified_split
 from fog_learning.data.box_targets import are_boxes, rarest_classes

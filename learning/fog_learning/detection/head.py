@@ -16,7 +16,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.random_streams import stream
 from fog_learning.models.boxes import Detections, best_detections
 from fog_learning.models.detector import (

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.detection.head import cell_centres, sigmoid
 from fog_learning.models.detector import MAX_LOG_DISTANCE
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.random_streams import stream
 from fog_learning.detection.head import HeadPass
 from fog_learning.detection.loss import class_weights, photo_loss

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from fog_common.wire.data.boxes import MAX_BOXES
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 MAX_CANDIDATES: Final = 3000
 """Only this many of the best candidates enter the suppression, which bounds its time."""

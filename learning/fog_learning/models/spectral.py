@@ -17,7 +17,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.spectral_layout import RANGES, VARIANCE_FLOOR, SpectralLayout, spectral_layout
 
 BLOCK_VALUES: Final = 1 << 17

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.layers import Spectral
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.spectral import spectral_features

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.layers import Shape
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 BLOCK_VALUES = 1 << 16
 """The number of values drawn at a time, which is small enough to stay in the cache."""

@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.strategies.base import Arrays, Strategy, Update, Updates
 
 GRID_STEP: Final = 2.0**-32

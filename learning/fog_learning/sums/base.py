@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import feature_count
 from fog_learning.strategies.base import Arrays, Strategy, Updates

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.base import Reader, batches_of, read_all
 
 TINY: Final = 1e-9

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.sums.base import GroupSums, Reader, batches_of, read_all
 from fog_learning.sums.exposure import TINY, exposed_rows, is_wide

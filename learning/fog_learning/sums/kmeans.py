@@ -19,7 +19,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import linear_outputs, squared_distances

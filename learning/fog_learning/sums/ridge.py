@@ -18,7 +18,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError, OpError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, small_classes_reason
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, RANDOM_BIAS, RANDOM_WEIGHT

@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.ridge_moments import NOISE, Moments, require_possible
 from fog_learning.sums.ridge_solution import IMPOSSIBLE_PRODUCTS, MAX_EXCESS, Solution
 

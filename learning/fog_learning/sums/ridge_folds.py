@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import outputs_of
 from fog_learning.strategies.base import Arrays, Update, Updates

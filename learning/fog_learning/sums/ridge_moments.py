@@ -8,7 +8,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import symmetric_matrix
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.ridge_moments import NOISE, Moments, require_possible
 
 MIN_PENALTY: Final = 1e-6

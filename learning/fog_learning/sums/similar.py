@@ -6,7 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.sums.base import Reader, batches_of
 

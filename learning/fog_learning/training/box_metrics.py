@@ -8,6 +8,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.runtime.machine import Metrics
+from fog_learning.array_type import Array
 from fog_learning.core.evaluation.box_histograms import (
     MAX_BOXES_PER_CLASS,
     OVERLAP_LEVELS,
@@ -17,7 +18,6 @@ from fog_learning.core.evaluation.box_histograms import (
     pack_histograms,
 )
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
-from fog_learning.data.array_type import Array
 from fog_learning.models.boxes import Detections, overlaps
 
 EVALUATION_MIN_SCORE: Final = 0.01

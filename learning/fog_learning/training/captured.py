@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 
 from fog_common.errors import ConfigError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 CAPTURED_DATASET_NAME: Final = "~captured"
 """The key of this file among the paths of a node's data sets. It is not a valid name for a real data set."""

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.privacy.noise import DpSgdMechanism
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.dp.sgd import noisy_gradients

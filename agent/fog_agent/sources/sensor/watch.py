@@ -18,7 +18,7 @@ from fog_agent.sources.sensor.values import BAD_QUALITY, Value
 from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import printable
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.requests.served_columns import format_names
 from fog_learning.data.series.stream import Run
 from fog_learning.sums.baseline.outputs import MAX_LOST_SHARE, LongWindow

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from fog_agent.shared.captured_rows import CapturedRow
 from fog_common.system.token_bucket import TokenBucket
 from fog_common.wire.serving.deployment import Signature, TensorSpec
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
 from fog_learning.serving.inference.flat_answers import flat_answers

@@ -21,7 +21,7 @@ import numpy as np
 
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import disk_space_error
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_float32
 from fog_learning.data.errors import DataError
 from fog_learning.data.lazy import iter_row_blocks, lazy_rows

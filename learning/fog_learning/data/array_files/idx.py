@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.disclosure import Problem
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory, transpose_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.errors import UNREADABLE_MESSAGE

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import (
     ROW_BYTES,
     TORCH_DTYPE_PROMOTIONS,

@@ -17,7 +17,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import Scale
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.known import DATASETS
 from fog_learning.data.labels import labels_from_array

@@ -16,7 +16,7 @@ import numpy as np
 from msgspec.structs import replace as replace_keys
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import Dataset, LoadOptions, rows_of
 from fog_learning.data.box_targets import box_targets
 from fog_learning.data.boxes.folder import BoxFolder

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.boxes.folder import BoxFolder
 from fog_learning.data.boxes.photo_labels import PhotoLabels
 from fog_learning.data.boxes.photos import PhotoShape

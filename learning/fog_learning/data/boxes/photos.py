@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.images.rows import ImageRowReader
 

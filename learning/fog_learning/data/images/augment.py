@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 MIN_CROP_FRACTION: Final = 0.7
 """A random crop keeps at least this fraction of the height and of the width."""

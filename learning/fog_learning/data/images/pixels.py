@@ -19,7 +19,7 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import DeclaredImage, ImageInput, Resample
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.errors import DataError
 from fog_learning.data.images.bit_depth import is_deep, is_deep_colour, reduce_to_bytes, strips
 

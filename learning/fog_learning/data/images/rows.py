@@ -19,7 +19,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count

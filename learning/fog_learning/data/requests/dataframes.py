@@ -16,7 +16,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import format_list
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.requests.served_columns import convert_cells, format_names
 from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.known_words import KnownWords

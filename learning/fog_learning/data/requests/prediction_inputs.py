@@ -20,8 +20,8 @@ import numpy as np
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn
+from fog_learning.array_type import Array
 from fog_learning.data.array_files.npz import channels_first, read_prediction_arrays
-from fog_learning.data.array_type import Array
 from fog_learning.data.arrays import check_numeric_dtype, to_torch_compatible
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.ids import try_parse_ids

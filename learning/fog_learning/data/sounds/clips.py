@@ -15,7 +15,7 @@ import numpy as np
 
 from fog_common.disclosure import as_problem
 from fog_common.wire.data.media import SoundInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
 from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_clip, read_header

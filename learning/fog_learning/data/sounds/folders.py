@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.data.media import MAX_SAMPLE_COUNT, SoundInput
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.class_folders import (

@@ -12,9 +12,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from fog_learning.array_type import Array
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
-from fog_learning.data.array_type import Array
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream

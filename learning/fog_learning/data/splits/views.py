@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.random_streams import stream

@@ -14,7 +14,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.pretrained import FRONT_OUTPUT, Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, matching_graph, read_complete_graph

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 from onnx import TensorProto
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.detection.head import cell_centres
 from fog_learning.models.detector import FEATURE_SCALE, MAX_LOG_DISTANCE, WEIGHT_PREFIX, head_layer
 from fog_learning.models.spec import ModelSpec

@@ -9,7 +9,7 @@ import numpy as np
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.errors import DataError
 from fog_learning.sums.baseline.outputs import window_features, without_spikes
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.baseline import Baseline, Gaussian
 from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.machine import MAX_STEADY_SHARE

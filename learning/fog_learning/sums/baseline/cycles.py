@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 MAX_MIDDLE_SHARE: Final = 0.12
 """A quantity that switches spends less of its time in the middle half between its levels. Noise spends a quarter."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from fog_common.wire.data.baselines import HISTORY_INPUT
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.models.baseline import Baseline, Gaussian, TaughtState, all_states
 from fog_learning.sums.baseline.gaussians import reaches_of

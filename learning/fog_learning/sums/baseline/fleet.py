@@ -16,7 +16,7 @@ from msgspec.structs import astuple, replace
 
 from fog_common.wire.data.baselines import MAX_LONG_ROWS
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.baseline import Amount, Baseline, Coverage, FleetBaselines, Gaussian, MachineBaseline
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import symmetric_matrix, upper_triangle

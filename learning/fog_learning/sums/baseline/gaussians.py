@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.baseline import Gaussian
 from fog_learning.sums.baseline.outputs import arrays_of
 

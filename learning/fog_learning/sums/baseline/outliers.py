@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.baseline.gaussians import weighted_quantile
 from fog_learning.sums.baseline.sampling import Points
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.baseline import Gaussian
 
 MAX_OFFSET: Final = 1e40

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.sums.baseline.sampling import MachineSample, StoredSample
 

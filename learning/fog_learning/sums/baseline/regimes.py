@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.baseline.gaussians import BLOCKS, weighted_quantile
 from fog_learning.sums.baseline.sampling import Points
 

@@ -9,7 +9,7 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.job.sums import MIN_EXAMPLES

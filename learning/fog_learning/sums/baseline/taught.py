@@ -15,7 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.baseline import (

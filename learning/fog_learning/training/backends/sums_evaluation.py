@@ -9,10 +9,10 @@ from msgspec import UNSET
 
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.inputs import Inputs
+from fog_learning.array_type import Array
 from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, scores_partial_result
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, regression_partial_result
 from fog_learning.core.evaluation.report_counts import REPORT_UNKNOWN
-from fog_learning.data.array_type import Array
 from fog_learning.job.sections import JobFile
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spec import ModelSpec

@@ -20,7 +20,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.privacy.noise import DpSgdMechanism, SecretStream
 from fog_learning.training.dp.row_isolation import isolate_rows
 from fog_learning.training.dp.row_norms import GhostClippingUnavailable, row_norms, supports_ghost_clipping

@@ -104,7 +104,7 @@ def reads_each_row_once(loader: Any) -> bool:
 
 
 def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
-    from fog_learning.data.array_type import Array
+    from fog_learning.array_type import Array
     from fog_learning.privacy.noise import DpSgdMechanism
     from fog_learning.training.dp.sgd import noisy_gradients
 

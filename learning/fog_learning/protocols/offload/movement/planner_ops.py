@@ -19,9 +19,9 @@ from fog_learning.protocols.offload.movement.costs import COST_COMPONENTS, proce
 from fog_learning.protocols.offload.movement.messages import RowNode
 
 if TYPE_CHECKING:
+    from fog_learning.array_type import Array
     from fog_learning.core.array_backend import ArrayBackend
     from fog_learning.core.backend import OpResult
-    from fog_learning.data.array_type import Array
 
 MAX_RECEIVERS: Final = 16
 """The number of receivers that a node considers. It takes those that process a row most cheaply."""

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 from blake3 import blake3
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 
 RARE_ALLOWANCE: Final = 10

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.photo_baseline import MAX_NAMED_PHOTOS, Scene, Tally, UnusualPhoto
 from fog_learning.sums.baseline.photos.blurring import blurring_reader
 from fog_learning.sums.baseline.photos.outputs import SceneScorer

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.photo_baseline import MAX_TAUGHT_SCENES, Scene, TaughtScene
 from fog_learning.sums.baseline.photos.camera import CameraFit, Photos
 from fog_learning.sums.baseline.photos.outputs import SceneScorer

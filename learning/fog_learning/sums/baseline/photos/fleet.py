@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.layers import Shape
 from fog_learning.models.photo_baseline import (

@@ -7,7 +7,7 @@ from math import isqrt
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.photo_baseline import SCORED_PATCHES, Scene
 
 

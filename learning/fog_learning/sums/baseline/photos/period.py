@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.baseline.teaching.samples import KeptInput
 from fog_learning.sums.baseline.teaching.stored_inputs import pack_inputs
 

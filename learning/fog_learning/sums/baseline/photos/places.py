@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.photo_baseline import Scene
 from fog_learning.sums.baseline.photos.outputs import photo_score
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.models.photo_baseline import MAX_CAMERA_SCENES
 
 FIRST_GROUPS: Final = 32

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.photo_baseline import SCORED_PATCHES, Scene
 from fog_learning.sums.baseline.photos.blurring import blurring_reader

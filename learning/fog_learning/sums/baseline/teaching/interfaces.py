@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeVar
 
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 from fog_learning.sums.baseline.teaching.lasting import Visits
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, Lesson, PeriodRecording
 

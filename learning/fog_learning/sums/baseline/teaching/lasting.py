@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.array_type import Array
+from fog_learning.array_type import Array
 
 MAIN_SHARE: Final = 0.1
 """A main state has at least this share of what the baseline was learned from."""
