@@ -20,7 +20,7 @@ from fog_common.wire.text import format_list
 from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.labels import normalise_label
-from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from fog_learning.data.sound import SOUND_SUFFIXES, BadSound, read_recording
 from fog_learning.data.tables.column_roles import (
     LABEL_COLUMNS,
@@ -31,6 +31,7 @@ from fog_learning.data.tables.column_roles import (
 )
 from fog_learning.data.tables.dataset import column_texts, open_table_part, read_selected_columns
 from fog_learning.data.tables.files import table_suffix
+from fog_learning.data.tables.prediction import PredictionInputs
 from fog_learning.data.train_test import list_visible
 from fog_learning.job.images import ImageSection
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE

@@ -73,7 +73,7 @@ def read_rows(
     has_label_maps = bool(inputs and inputs.label_shape)
     is_labelled = not is_anomaly_detector(signature)
     options = LoadOptions(
-        card and card.label,
+        card.label if card else None,
         regression=is_labelled and not (signature.classes or signature.label or has_label_maps),
         labelled=is_labelled,
         label_maps=has_label_maps,

@@ -50,6 +50,7 @@ class Scoring:
         self.totals: dict[str, Any] = {"rows": 0}
         self.notes: list[str] = []
         self._card = card
+        self._total = 0.0
         self._sums: Counter[str] = Counter()
         self._labels: set[str] = set()
 
@@ -82,8 +83,9 @@ class Scoring:
 
     def _add_mean(self, name: str, total: float, count: int, labelled: int) -> float | None:
         """Add a batch to a mean over all batches, and return that."""
-        self._sums.update(total=total, count=count, labelled=labelled)
-        mean = self._sums["total"] / self._sums["count"] if self._sums["count"] else None
+        self._total += total
+        self._sums.update(count=count, labelled=labelled)
+        mean = self._total / self._sums["count"] if self._sums["count"] else None
         self.totals |= {name: mean, "labelled": self._sums["labelled"]}
         return mean
 

@@ -69,7 +69,7 @@ class Answers:
 
     def __init__(self, model: ServedModel, files: Sequence[str], options: AnswerOptions = AnswerOptions()) -> None:
         options.check_model(model.signature)
-        self._model, self.options = model, options
+        self._model, self.signature, self.options = model, model.signature, options
         self._report: dict[str, Any] = {}
         self.keeps_outputs = False
         """Whether the model's tensors are kept for `outputs`."""

@@ -63,7 +63,7 @@ class TorchModel(LocalModel):
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         return 0.0
 
-    @torch.no_grad()
+    @torch.no_grad()  # type: ignore[untyped-decorator]
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[Array]:
         module = self._module
         try:

@@ -64,7 +64,7 @@ class PlainYaml:
                 raise self._error(first.start_mark, f"expected a mapping (key: value), got {found}")
         if root is None:
             raise ConfigError(f"{self._source}: the file is empty; expected a mapping (key: value)")
-        return root
+        return dict(root)
 
     def _next_event(self) -> Any:
         """Refuse aliases, anchors and tags. Their text is not shown: it may be a password without quotes."""

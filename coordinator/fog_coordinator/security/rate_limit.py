@@ -21,7 +21,8 @@ class RateLimit:
 
     def try_acquire(self, now: float, *key: str, amount: float = 1.0) -> bool:
         """Take `amount` tokens from the key's bucket if it has enough, and return whether it had."""
-        bucket = self._buckets[key] = self._buckets.pop(key, None) or TokenBucket(self._rate, self._burst)
+        bucket = self._buckets[key] = self._buckets.get(key) or TokenBucket(self._rate, self._burst)
+        self._buckets.move_to_end(key)
         if len(self._buckets) > MAX_KEYS:
             self._buckets.popitem(last=False)
         return bucket.try_take(now, amount)

@@ -40,7 +40,7 @@ def answer_columns(answers: Sequence[Answer]) -> Columns:
     first = answers[0]
     if "boxes" in first:
         return box_columns(answers, "row", "photo")
-    columns = {"row": _texts(answers, "row")}
+    columns: Columns = {"row": _texts(answers, "row")}
     if isinstance(first["answer"], list):
         if len({np.shape(answer["answer"]) for answer in answers}) > 1:
             return columns | {"answer": [_as_text(str(answer["answer"])) for answer in answers]}

@@ -16,9 +16,12 @@ from shutil import copyfileobj
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.cli import json_envelope
+from fog_common.errors import ConfigError
 from fog_common.wire.data.anomalies import STANDARD_OUTPUTS
 from fog_common.wire.data.baselines import MACHINE_OUTPUT
+from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import format_count, printable
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fogctl.show.alarms import alarm_lines
 from fogctl.show.answer_csv import BOX_COLUMNS, alarm_columns, answer_columns, box_cells, causes_text, print_csv
 from fogctl.show.answer_table import LongTable, Row
@@ -48,10 +51,19 @@ def print_answers(out: Output, answers: Answers, as_csv: bool = False) -> None:
     elif answers.options.alarms_only:
         print_csv([alarm_columns(answers.report()["alarms"])])
     else:
+        _check_fits_csv(answers.signature)
         print_csv(map(answer_columns, answers.batches))
     for note in answers.report()["notes"]:
         out.note(note)
     out.result(None, lines)
+
+
+def _check_fits_csv(signature: Signature) -> None:
+    outputs = {spec.name for spec in signature.outputs} - {*signature.length_outputs.values()}
+    if len(outputs) > 1 and not (
+        signature.classes or signature.label or signature.detector or is_anomaly_detector(signature)
+    ):
+        raise ConfigError("--csv has room for one output of the model, and this one has several; use --json")
 
 
 @contextmanager

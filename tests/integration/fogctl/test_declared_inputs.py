@@ -32,7 +32,10 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from fog_learning.serving.results.file_inputs import enable_file_inputs
+from fogctl.show.answers import print_answers
+from fogctl.show.output import Output
 from foglearn.answers.local_model import LocalModel
+from foglearn.answers.stream import Answers
 from foglearn.declaration import Declaration
 from foglearn.prediction import input_arrays
 from support.answers import answers_of, lines_of, predict
@@ -475,3 +478,10 @@ def test_a_mask_from_a_subgraph_that_reads_the_request_is_also_tried_with_every_
     ending = "at = Squeeze(found, axes) some = Gather(none, at) kept = Unsqueeze(some, axes)"
     with pytest.raises(ConfigError, match="must also run if that selects everything"):
         pushed(graph("(float[1,3] x) => (float[1,K] kept)", f"{constants} {nothing} {ending}"))
+
+
+def test_csv_is_refused_where_it_would_hide_an_output(tmp_path: Path):
+    np.save(tmp_path / "rows.npy", ROWS)
+    answers = Answers(pushed(graph(*HEADS)), [str(tmp_path / "rows.npy")])
+    with pytest.raises(ConfigError, match="has several; use --json"):
+        print_answers(Output(), answers, as_csv=True)

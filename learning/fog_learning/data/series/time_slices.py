@@ -221,7 +221,8 @@ def _positions(source: TableFiles, names: Sequence[str]) -> list[int]:
 def _times(part: TableFiles, windowing: Windowing, conventions: TableConventions) -> Array:
     positions = _positions(part, (windowing.time, windowing.time_partner))
     kind: ColumnKind | None = "time" if windowing.time_partner or conventions.time_format else None
-    columns = part.read(dict.fromkeys(positions, kind), conventions).columns.values()
+    kinds: dict[int, ColumnKind | None] = dict.fromkeys(positions, kind)
+    columns = part.read(kinds, conventions).columns.values()
     return np.asarray(np.sum([numbers_as_times(column, windowing)[0].values for column in columns], 0))
 
 
