@@ -191,7 +191,17 @@ class Core:
         self.job_keys = fleet_state.desired_state.job_keys
         all_jobs_read = len(self.job_table) == len((tables or {}).get("jobs", []))
         keep_versions = rules.keep if all_jobs_read else None  # a job that cannot be read may use any version
-        self.registrar = Registrar(fleet_state, self.files, self.audit, keep_versions)
+        self.registrar = Registrar(
+            self.models,
+            self.job_table,
+            self.node_table,
+            self.files,
+            self.audit,
+            self.operators,
+            effects,
+            keep_versions=keep_versions,
+            on_export=fleet_state.on_export_changed,
+        )
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, effects)

@@ -5,7 +5,7 @@ Pushed files, and exports that nodes have made, count only after a child process
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -21,7 +21,6 @@ from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
 from fog_coordinator.files.stored_files import StoredFiles
-from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.lineage import inherited_account, spec_of
 from fog_coordinator.registry.model_card import build_model_card
@@ -32,9 +31,12 @@ from fog_coordinator.registry.set_aside import shortfall
 from fog_coordinator.registry.training_nodes import job_training_nodes
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.security.audit import AuditTrail
+from fog_coordinator.security.operators import Operators
+from fog_coordinator.state.effects import EffectQueue
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
 from fog_coordinator.state.jobs.privacy_spent import single_job_account, with_lineage
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.evaluation.source_contributions import without_breakdowns
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import registered_model
@@ -69,20 +71,35 @@ class Registrar:
     """Adds results, pushed files and checked exports to the registry, and removes the versions that nothing needs."""
 
     def __init__(
-        self, fleet_state: FleetState, files: StoredFiles, audit: AuditTrail, keep_versions: int | None
+        self,
+        models: ModelRegistry,
+        job_table: JobTable,
+        nodes: NodeTable,
+        files: StoredFiles,
+        audit: AuditTrail,
+        operators: Operators,
+        effects: EffectQueue,
+        *,
+        keep_versions: int | None,
+        on_export: Callable[[float], None],
     ) -> None:
-        """`keep_versions` is the number of versions to keep per name and operator (`Rules.keep`), or None for all."""
-        self._fleet_state = fleet_state
-        self._models = fleet_state.models
-        self._job_table = fleet_state.job_table
-        self._operators = fleet_state.operators
+        """`keep_versions` is the number of versions to keep per name and operator (`Rules.keep`), or None for all.
+
+        `on_export` is called with the current time whenever an export succeeds or fails.
+        """
+        self._models = models
+        self._job_table = job_table
+        self._nodes = nodes
         self._files = files
         self._audit = audit
+        self._operators = operators
+        self._effects = effects
         self._keep_versions = keep_versions
-        self._protected_refs = {version.ref for version in self._models}
+        self._on_export = on_export
+        self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
         files.claims.append(self._needed_digests)  # protects these files from garbage collection
-        complete_records(self._models, self._job_table)
+        complete_records(models, job_table)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Register a version under the next number, and prune the old versions beyond the limit."""
@@ -113,14 +130,14 @@ class Registrar:
             reason = None if is_refit else shortfall(self._models, version, bool(job.stop_reason))
             version = self.add(now, replace(version, set_aside=reason or UNSET))
             job.registered_as = version.number
-            self._fleet_state.effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
+            self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.personalised_models = files.personalised
         if job.personalised_digests:
             line = (
                 f"its result has the personalised models of {len(job.personalised_digests)} of "
                 f"{len(job.personalised_models)} nodes"
             )
-            self._fleet_state.effects.write(entry.log.add(now, line))
+            self._effects.write(entry.log.add(now, line))
         for export in files.exports:
             job.digest = ""  # the result of an export job is a list of exports, and has no weights
             # `pinned_model` is the (name, number) of the version that the job was submitted to export.
@@ -144,7 +161,7 @@ class Registrar:
         elif version := self._models.get(check.name, check.number):
             reason = "it is served as it was stored, and could not be cut: " * check.cuts_again + outcome.reason
             self._models.set_export(version, check.precision, outcome.export or reason, check.card)
-            self._fleet_state.on_export_changed(now)
+            self._on_export(now)
 
     def on_timer(self, now: float) -> None:
         self._models.checks.on_timer(now)
@@ -190,7 +207,7 @@ class Registrar:
 
         Each operator's versions are counted separately. Otherwise one could delete another's by pushing.
         """
-        uses = model_uses(self._job_table, self._fleet_state.node_table, self._models)
+        uses = model_uses(self._job_table, self._nodes, self._models)
         user_versions = [version for version in self._models.versions(newest.name) if version.user == newest.user]
         # However many versions are set aside after it, the last good one must stay. The newest may follow yet.
         earlier = user_versions[:-1]
