@@ -280,7 +280,12 @@ class _SeriesReader:
         if not self.options.features:
             kept = long_table.without_service_rows(rows_by_name, columns[layout.value].values, time.values)
             wanted = (self.options.label, *self.options.ignore)
-            rows_by_name = {name: rows for name, rows in rows_by_name.items() if name in kept or name in wanted}
+            if remarks := [name for name in rows_by_name if name not in kept and name not in wanted]:
+                self.notes.append(
+                    f"{self.location}: rare tags with one value are left out as the logger's remarks: "
+                    f"{format_column_names(remarks)}; list the quantities in data.features to keep one"
+                )
+            rows_by_name = {name: rows for name, rows in rows_by_name.items() if name not in remarks}
         values, qualities = self._good_values(table, layout, columns)
         rows_by_name = self._under_the_jobs_names(rows_by_name)
         if pairs := self._split_tags(rows_by_name):
