@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fog_agent.sources.base import Example
+from fog_agent.sources.decoder import FrameView
 from fog_agent.sources.frame_reader import ArrivedFrame, NewestFrame
-from fog_agent.sources.frame_views import FrameView
 from fog_agent.sources.image_rows import WHOLE_IMAGE, model_inputs
 from fog_agent.sources.video_input import file_frames, open_video
 from fog_agent.worker.events.changes import ChangeFilter, verdict

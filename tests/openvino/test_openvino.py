@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_agent.commands.provider_check import check_providers
+from fog_agent.commands.check import check_providers
 from fog_common.errors import ConfigError
 from fog_common.system.child_process import child_pids
 from fog_common.wire.api.requests import ReadJob

@@ -2,6 +2,10 @@
 
 It runs every check that is possible without the agent's daemon, and reports all problems together. Each check returns
 what to print, or raises a FogError.
+
+It also finds out which ONNX Runtime execution providers work on this node.
+
+A child process tries them, because the agent imports neither numpy nor onnxruntime.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ import logging
 import os
 import stat
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +24,6 @@ import msgspec
 
 from fog_agent.commands.broker_probe import probe_broker
 from fog_agent.commands.consent import HOW_TO_CONSENT
-from fog_agent.commands.provider_check import check_providers
 from fog_agent.commands.source_check import Finding, SiteCheck
 from fog_agent.daemon.certificate.renewer import with_renewed_certificate
 from fog_agent.daemon.node.dataset_contents import inspect_datasets
@@ -27,6 +31,7 @@ from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.privacy_ledgers import check_budgets
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.recording.datasets import find_recorded_datasets
+from fog_agent.daemon.run_in_child import run_module
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_agent.shared.withheld_errors import WithheldError, read_withheld_errors
@@ -48,6 +53,40 @@ from fog_common.system.memory import machine_memory
 from fog_common.wire import topics
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.text import printable
+
+DOCS_HINT = "see `fogctl docs serve`"
+
+
+def check_providers(configured: Sequence[str] | None) -> str:
+    """Describe the working providers for `fog-agent check`.
+
+    `configured` is the key `providers` of the agent's configuration. Raises ConfigError if one of those does not work.
+    """
+    if configured is not None and list(configured) == ["cpu"]:
+        return "cpu, as configured"
+    if importlib.util.find_spec("onnxruntime") is None:
+        if configured:
+            raise ConfigError(
+                "providers: onnxruntime is not installed; "
+                f"install a build with {configured[0]} ({DOCS_HINT}), or remove the key"
+            )
+        return "none: onnxruntime is not installed, so this node cannot serve"
+    output, failure = run_module("fog_learning.serving.providers.survey", *(configured or ()))
+    if failure and configured:
+        raise ConfigError(f"providers: onnxruntime cannot be tried: {failure}; install it again ({DOCS_HINT})")
+    if failure:
+        return f"unknown: onnxruntime cannot be tried: {failure}"
+    # The child's last line maps each accelerator to its error, which is empty if it works.
+    error_by_provider = msgspec.json.decode(output.splitlines()[-1], type=dict[str, str])
+    failures = "; ".join(f"{name} does not work: {reason}" for name, reason in error_by_provider.items() if reason)
+    if failures and configured:
+        raise ConfigError(f"providers: {failures}; correct that ({DOCS_HINT}), or take it off the list")
+    if not error_by_provider:
+        return f"cpu; this build of ONNX Runtime has no accelerator ({DOCS_HINT})"
+    working = [name for name, reason in error_by_provider.items() if not reason]
+    summary = ", ".join([*working, "cpu"])
+    return f"{summary}; {failures}" if failures else summary
+
 
 SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
 """The state folder of the systemd service, whose certificate may be newer than the configured one."""

@@ -1,6 +1,8 @@
 """Prints the answers of `fogctl predict` and `fogctl infer` as tables for the terminal, or as JSON.
 
 If the answers would not show everything, as for a model with several output tensors, the outputs are listed by name.
+
+It also formats the alarms of a log.
 """
 
 from __future__ import annotations
@@ -20,12 +22,19 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.anomalies import STANDARD_OUTPUTS
 from fog_common.wire.data.baselines import MACHINE_OUTPUT
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.text import format_count, printable
+from fog_common.wire.text import duration_words, format_count, format_list, printable
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
-from fogctl.show.alarms import alarm_lines
-from fogctl.show.answer_csv import BOX_COLUMNS, alarm_columns, answer_columns, box_cells, causes_text, print_csv
+from fogctl.show.answer_csv import (
+    BOX_COLUMNS,
+    alarm_columns,
+    answer_columns,
+    as_written,
+    box_cells,
+    causes_text,
+    print_csv,
+)
 from fogctl.show.answer_table import LongTable, Row
-from fogctl.show.output import Output, align_columns, format_number, format_score, write_line
+from fogctl.show.output import Output, align_columns, format_full_table, format_number, format_score, write_line
 from fogctl.show.tensors import is_shortened, shape_of, value_lines
 from fogctl.stopping import interrupt_on_signals
 from foglearn.answers.scoring import NO_OBJECTS, Answer, counts_text
@@ -33,6 +42,42 @@ from foglearn.answers.stream import Answers
 
 if TYPE_CHECKING:
     from fogctl.show.mistakes import Mistakes
+
+
+def alarm_lines(predictions: dict[str, Any]) -> list[str]:
+    if "alarms" not in predictions:
+        return []
+    alarms, faults = predictions["alarms"], predictions["faults"]
+    lines = ["", {0: "No alarm.", 1: "1 alarm:"}.get(len(alarms), f"{len(alarms)} alarms:")]
+    if alarms:
+        cells = [(_start(each), _length(each), _peak(each["peak"]), causes_text(each["causes"])) for each in alarms]
+        lines += format_full_table(("start", "length", "peak", "cause"), cells)
+    if faults is not None:
+        missed = [_start(fault) for fault in faults if not fault["caught"]]
+        unmarked = sum(not alarm["marked"] for alarm in alarms)
+        lines.append(
+            f"Marked faults caught: {len(faults) - len(missed)} of {len(faults)}. Alarms outside them: {unmarked}."
+        )
+        lines += [f"Missed: {format_list(missed)}."] if missed else []
+    if drawings := predictions.get("drawings"):
+        lines.append(f"Drawn in {format_list(drawings, 3)}.")
+    return lines
+
+
+def _start(span: dict[str, Any]) -> str:
+    return printable(f"{span['machine']} {as_written(span['start'])}".lstrip())
+
+
+def _length(alarm: dict[str, Any]) -> str:
+    length = f"{alarm['rows']} rows" if alarm["duration_s"] is None else duration_words(alarm["duration_s"])
+    if alarm["rows"] == 1:
+        return "1 window"
+    return length if alarm["occurrences"] == 1 else f"{length}, {alarm['occurrences']} times"
+
+
+def _peak(ratio: float) -> str:
+    return f"{float(f'{ratio:.2g}'):g} x"
+
 
 MAX_ANSWER_VALUES: Final = 100
 """An answer with more values than this is summarised in the table of outputs."""

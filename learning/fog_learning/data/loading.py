@@ -6,6 +6,8 @@ WAV files per class. The file names decide which loader is used. A detector's jo
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
+
+It also makes one class of labels that people have typed differently, such as `Worn`, `worn` and `WORN`.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+
+import numpy as np
 
 from fog_common import disclosure
 from fog_common.disclosure import Problem, problem_of, wrap_problem
@@ -26,7 +30,7 @@ from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
-from fog_learning.data.box_targets import label_classes
+from fog_learning.data.box_targets import label_classes, renumbered_labels
 from fog_learning.data.boxes.dataset import load_box_photos
 from fog_learning.data.boxes.foreign_labels import BOX_FORMATS, foreign_labels_in
 from fog_learning.data.boxes.formats import DETECTOR_HINT, holds_box_labels
@@ -34,6 +38,7 @@ from fog_learning.data.class_folders import FileKind, no_class_folders_error
 from fog_learning.data.images.folders import IMAGES, load_image_folders
 from fog_learning.data.known import find_known_dataset
 from fog_learning.data.lazy import LazyRows
+from fog_learning.data.merged_classes import spelling_key
 from fog_learning.data.series.windows import load_windows
 from fog_learning.data.sounds.folders import (
     RECORDINGS,
@@ -42,10 +47,26 @@ from fog_learning.data.sounds.folders import (
     is_sound_shape,
     load_sound_folders,
 )
-from fog_learning.data.spellings import merge_spellings
 from fog_learning.data.tables.dataset import load_table_dataset
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import list_visible, placeholder_labels
+
+
+def merge_spellings(dataset: Dataset) -> Dataset:
+    """Give each class the spelling that most of its examples have, and say so in a note."""
+    names = dataset.class_names
+    keys = list(map(spelling_key, names))
+    if len(set(keys)) == len(names):
+        return dataset
+    counts = sum(np.bincount(label_classes(y), minlength=len(names)) for y in (dataset.train_y, dataset.test_y))
+    commonest = {keys[number]: names[number] for number in np.argsort(counts, kind="stable")}
+    kept = tuple(name for name, key in zip(names, keys, strict=True) if name == commonest[key])
+    numbers = np.array([kept.index(commonest[key]) for key in keys])
+    train_y, test_y = (renumbered_labels(y, numbers) for y in (dataset.train_y, dataset.test_y))
+    merges = [f"{name} as {kept[number]}" for name, number in zip(names, numbers, strict=True) if name not in kept]
+    notes = (f"{dataset.origin}: labels are read alike ({format_list(merges, 4)})", *dataset.notes)
+    return replace(dataset, train_y=train_y, test_y=test_y, classes=len(kept), class_names=kept, notes=notes)
+
 
 _Reader = Callable[[str, Path, LoadOptions], Dataset | None]
 _READERS: Final[tuple[_Reader, ...]] = (load_idx, load_npz, load_table_dataset, load_image_folders)

@@ -8,7 +8,7 @@ The features come in this order, each kind for all channels before the next kind
    and for each group of bands the highest and the mean log power of a frame, less the logarithm of the mean power.
 4. The correlations between channels.
 
-`serving/export/spectral.py` writes the same computation as ONNX operators.
+`serving/export/zoo.py` writes the same computation as ONNX operators.
 """
 
 from __future__ import annotations

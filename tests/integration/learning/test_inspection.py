@@ -18,7 +18,7 @@ from fog_coordinator.serving.rollout_candidate import _breaking_changes
 from fog_learning.core.arrays import Arrays
 from fog_learning.models.pretrained.base_file import BaseDescription, Preprocessing
 from fog_learning.models.pretrained.network import Backbone
-from fog_learning.serving.export.lean_base import drop_last_blocks, make_lean
+from fog_learning.serving.export.base_graph import drop_last_blocks, make_lean
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts

@@ -1,10 +1,13 @@
 """Exports a pretrained network as the ONNX graph of a frozen base, which computes the features of a model from sums.
 
 This runs on the machine that submits the job, and imports torch and transformers. `frozen_graph` defines the file.
+
+It also makes a vision transformer cheaper before it is exported as a frozen base. Other networks stay as they are.
 """
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Any, Final, Literal
 
 import numpy as np
@@ -14,6 +17,8 @@ from msgspec.structs import replace
 from onnx import GraphProto, TensorProto, compose, helper, numpy_helper
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
+from transformers import AttentionInterface
+from transformers.activations import GELUActivation
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import PADDING_TOKEN
@@ -24,9 +29,58 @@ from fog_learning.models.pretrained.graph_parts import output_ending
 from fog_learning.models.pretrained.graph_screening import screen_graph
 from fog_learning.models.pretrained.network import Backbone
 from fog_learning.serving.export.graph import OPSET, GraphWriter, batched_value_info, model_bytes, strip_source_info
-from fog_learning.serving.export.lean_base import drop_last_blocks, make_lean
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.tracing import export_to_onnx
+
+KEPT_SHARE: Final = 0.75
+"""Of the blocks. The later ones say more about what a thing is, and no more about its surface."""
+_ATTENTION: Final = "foglearn_lean"
+_PLAIN_TRANSFORMERS: Final = ("dinov2", "dinov2_with_registers", "dinov3_vit", "vit", "deit")
+"""Their blocks are all alike, and each token attends to all others."""
+
+
+def drop_last_blocks(backbone: Backbone) -> bool:
+    """Return whether any were dropped."""
+    blocks = _blocks(backbone)
+    depth = len(blocks)
+    del blocks[ceil(KEPT_SHARE * depth) :]
+    return len(blocks) < depth
+
+
+def make_lean(backbone: Backbone, needs_patches: bool) -> None:
+    """Leave out the work that does not change the features."""
+    if not (blocks := _blocks(backbone)):
+        return
+    AttentionInterface.register(_ATTENTION, _attention)
+    backbone.model.set_attn_implementation(_ATTENTION)
+    for name, module in [*blocks.named_modules()]:
+        if isinstance(module, GELUActivation):
+            blocks.set_submodule(name, _Gelu())
+        elif not needs_patches and name in (f"{len(blocks) - 1}.mlp", f"{len(blocks) - 1}.attention.o_proj"):
+            module.register_forward_pre_hook(lambda _, inputs: inputs[0][:, :1])  # only the class token is read
+
+
+def _blocks(backbone: Backbone) -> nn.ModuleList:
+    """They are the network's first list of modules."""
+    if backbone.model.config.model_type not in _PLAIN_TRANSFORMERS:
+        return nn.ModuleList()
+    return next(each for each in backbone.model.modules() if isinstance(each, nn.ModuleList))
+
+
+class _Gelu(nn.Module):  # type: ignore[misc]
+    """ONNX Runtime fuses these steps in this order, but not in that of torch's exporter."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x * ((x / 2**0.5).erf() + 1) * 0.5
+
+
+def _attention(
+    module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *_: Any, scaling: float, **__: Any
+) -> tuple[Tensor, None]:
+    """The usual export adds a mask that hides nothing, and guards against the NaN that a full mask would give."""
+    weights = (query @ key.transpose(2, 3) * scaling).softmax(-1)
+    return (weights @ value).transpose(1, 2).contiguous(), None
+
 
 PATCH_STRIDE: Final = 16
 """The patches of a network with stages come from the last stage that has one for every this many pixels."""

@@ -1,6 +1,10 @@
 """Converts the result of a training job to one float32 ONNX model, for serving. Does not import torch.
 
 The ONNX model takes raw rows and applies the scale by itself.
+
+It also writes the class `unknown` as ONNX. `models/unknown.py` describes it.
+
+It also writes what follows the base in the model `baseline` for photos. `sums/baseline/photos/outputs.py` is its twin.
 """
 
 from __future__ import annotations
@@ -11,12 +15,13 @@ from typing import Final
 
 import msgspec
 import numpy as np
-from onnx import TensorProto
+from onnx import TensorProto, helper
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT, THRESHOLD_KEY
+from fog_common.wire.data.baselines import MACHINE_INPUT, MACHINE_OUTPUT
 from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE, Detector
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
@@ -37,28 +42,81 @@ from fog_learning.core.model_card import (
 )
 from fog_learning.job.detector import is_detector
 from fog_learning.job.model_traits import traits_of
-from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.job.pretrained import PATCHES_OUTPUT, frozen_base_of
 from fog_learning.job.registry_model import card_learner
 from fog_learning.models import is_custom_model, resolve_model
-from fog_learning.models.baseline import read_baselines
+from fog_learning.models.baseline import THRESHOLD_SCORE, read_baselines
 from fog_learning.models.detector import DETECTOR_MAX_OVERLAP
 from fog_learning.models.layers import Shape
-from fog_learning.models.photo_baseline import read_photo_baselines
+from fog_learning.models.photo_baseline import SCORED_PATCHES, PhotoBaselines, read_photo_baselines
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import has_patches
-from fog_learning.models.unknown import unknown_shapes, with_unknown
+from fog_learning.models.unknown import (
+    CLASS_MEANS,
+    NEVER,
+    STEEPNESS,
+    WHITENING,
+    unknown_offsets,
+    unknown_shapes,
+    with_unknown,
+)
 from fog_learning.serving.export.baseline import build_baseline_model
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.declarations import write_detector_declaration, write_sound_declaration
 from fog_learning.serving.export.detector_head import write_detector_head
 from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, GraphWriter
 from fog_learning.serving.export.heads import build_side_heads
-from fog_learning.serving.export.photo_baseline import build_photo_baseline_model
 from fog_learning.serving.export.scale import write_output, write_scaled_input
-from fog_learning.serving.export.unknown import write_unknown
 from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint_model
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, training_table
+from fog_learning.sums.baseline.photos.outputs import SceneScorer
+
+
+def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Inputs) -> BlockModel:
+    """The input `machine` has a default, so the file also runs on photos alone."""
+    scenes = model.all_scenes
+    scorer = SceneScorer(scenes)
+    _, places, width = scorer.means.shape
+    writer = ExpressionWriter()
+    add = writer.add
+    writer.graph.input.append(
+        helper.make_tensor_value_info(writer.constant(MACHINE_INPUT, [0], np.int64), TensorProto.INT64, [None])
+    )
+    machines = add("Expand", MACHINE_INPUT, add("Shape", PATCHES_OUTPUT, end=1), name=MACHINE_OUTPUT)
+    patches = add("Flatten", add("Transpose", PATCHES_OUTPUT, perm=[0, 2, 3, 1]))
+    means = add("Cast", scorer.means.reshape(len(scenes), -1).astype(np.float16), to=TensorProto.FLOAT)
+
+    # The nearest scene has the least |means|² - 2 patches·means.
+    own_scenes = map(model.scenes_of, range(len(model.cameras) + 1))
+    is_allowed = [[scene in allowed for scene in scenes] for allowed in own_scenes]
+    squares = np.where(is_allowed, np.square(scorer.means).sum((1, 2)), 1e30).astype(np.float32)
+    products = add("Transpose", add("MatMul", means, add("Transpose", patches)))
+    nearest = add("ArgMin", add("Sub", add("Gather", squares / 2, machines), products), axis=1, keepdims=0)
+
+    offsets = add("Reshape", add("Sub", patches, add("Gather", means, nearest)), [0, places, width])
+    whitening = add("Cast", add("Gather", scorer.whitenings, nearest), to=TensorProto.FLOAT)
+    patch_scores = add("ReduceSumSquare", add("MatMul", offsets, whitening), [2], keepdims=0)
+    write_distance_score(writer, patch_scores, places, SCORED_PATCHES)
+    add("Not", add("LessOrEqual", SCORE_OUTPUT, THRESHOLD_SCORE), name=ANOMALY_OUTPUT)
+    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
+    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
+    write_worst_region(writer, patch_scores, grid)
+    writer.output(MACHINE_OUTPUT, TensorProto.INT64)
+    writer.describe({"image": inputs.image, "baselines": model.for_signature(), THRESHOLD_KEY: THRESHOLD_SCORE})
+    return BlockModel(writer.proto, {}, 2 * places * width * (width + len(scenes)))
+
+
+def write_unknown(
+    writer: ExpressionWriter, features: str, scores: str, weights: Mapping[str, Array], classes: tuple[str, ...]
+) -> str:
+    """Take the scores of these classes, and return the name of those that include `unknown`."""
+    add, offsets = writer.add, np.array(unknown_offsets(classes), np.float32)
+    whitened = add("Unsqueeze", add("MatMul", features, weights[WHITENING]), [1])
+    novelty = add("ReduceMin", add("ReduceSumSquare", add("Sub", whitened, weights[CLASS_MEANS]), [2], keepdims=0), [1])
+    lead = add("Mul", add("Sub", novelty, np.float32(1)), np.float32(STEEPNESS))
+    unknown = add("Add", add("Add", add("ReduceMax", scores, [1]), lead), offsets)
+    return add("Max", add("Pad", scores, [0, 0, 0, len(offsets) - len(classes)], np.float32(NEVER)), unknown)
 
 
 def _write_reconstruction_score(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape) -> None:

@@ -21,7 +21,7 @@ import numpy as np
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fmtl.ops.dual_ascent import EPSILON, ascend, batch_rows
+from fog_learning.methods.fmtl.ops.solver import EPSILON, ascend, batch_rows
 from fog_testkit.campaigns.oracles.base import Verdict
 from fog_testkit.campaigns.oracles.vectors import VectorOracle
 from fog_testkit.standins.shares_ops import examples

@@ -21,7 +21,7 @@ from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import JournalRow
 from fog_learning.core.registry import METHODS
-from fog_sim.model_checker import CHECK_S
+from fog_sim.coordinator import CHECK_S
 from support.exported import small_export, small_result
 from support.operated import OperatedFleet, spec
 from support.serving import SIGNATURE, ServingWorld, serving_job

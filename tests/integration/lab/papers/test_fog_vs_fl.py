@@ -10,9 +10,15 @@ from msgspec.structs import replace
 
 from fog_common.energy.hardware import LTE, WIFI
 from fog_lab.papers.base import ExperimentSettings
-from fog_lab.papers.fog.accuracy import accuracy_by_round
 from fog_lab.papers.fog.costs import RoundCost, build_fleet, simulate_round_cost
-from fog_lab.papers.fog.fog_vs_fl import ENERGY_HEADINGS, TRAFFIC_HEADINGS, GridResults, compare_with_stars, meets_goal
+from fog_lab.papers.fog.fog_vs_fl import (
+    ENERGY_HEADINGS,
+    TRAFFIC_HEADINGS,
+    GridResults,
+    accuracy_by_round,
+    compare_with_stars,
+    meets_goal,
+)
 from fog_lab.papers.fog.grid import TREE_WIRINGS, ClusterSchedule, GridPoint, Wiring, Workload, grid_points
 from fogctl.app import run as fogctl
 from support.few import tiered_cases

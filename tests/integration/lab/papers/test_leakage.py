@@ -25,7 +25,7 @@ def test_images_leak_unless_a_defence_hides_them(monkeypatch, tmp_path):
 def test_gradient_matching_rebuilds_the_images_behind_a_gradient_and_no_others():
     import torch
 
-    from fog_lab.papers.attacks.leakage_attacks import match_gradient, score_reconstructions
+    from fog_lab.papers.attacks.leakage import match_gradient, score_reconstructions
 
     torch.manual_seed(0)
     model, images, labels = (

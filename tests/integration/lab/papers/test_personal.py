@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.personalised import adaptation
-from fog_lab.papers.personalised.adaptation_runs import ADAPTATION_STEPS, STEP_SIZES, Accuracies, NonIidFleet
+from fog_lab.papers.personalised.adaptation import ADAPTATION_STEPS, STEP_SIZES, Accuracies, NonIidFleet
 
 
 def test_each_method_reports_its_metrics_and_adaptation_helps_new_nodes() -> None:

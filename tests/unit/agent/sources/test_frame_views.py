@@ -8,8 +8,8 @@ import pytest
 from bench.sources.skipping import compare
 
 from fog_agent.shared.source_config import SourceConfig
+from fog_agent.sources.decoder import LOOK_AGAIN_S, FrameView
 from fog_agent.sources.frame_reader import ArrivedFrame
-from fog_agent.sources.frame_views import LOOK_AGAIN_S, FrameView
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.wire.data.media import ImageInput
 from fog_learning.job.drift_settings import Drift

@@ -8,9 +8,9 @@ import av
 import numpy as np
 import pytest
 
+from fog_agent.sources.decoder import FrameView
 from fog_agent.sources.decoder_messages import PartSettings
 from fog_agent.sources.frame_reader import FrameReader
-from fog_agent.sources.frame_views import FrameView
 from fog_agent.sources.frozen_pictures import FROZEN, FrozenPicture
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.wire.data.media import ImageInput

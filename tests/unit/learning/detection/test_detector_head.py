@@ -7,8 +7,15 @@ from onnx import TensorProto
 from torch.nn import functional
 
 from fog_learning.detection.head import HeadPass, cell_centres, detect, initial_weights
-from fog_learning.detection.loss import assign_cells, box_loss, photo_loss, score_loss
-from fog_learning.detection.training import MIN_EPOCH_PHOTOS, step_count, train_round
+from fog_learning.detection.training import (
+    MIN_EPOCH_PHOTOS,
+    assign_cells,
+    box_loss,
+    photo_loss,
+    score_loss,
+    step_count,
+    train_round,
+)
 from fog_learning.models.boxes import best_detections, overlaps
 from fog_learning.models.detector import (
     DETECTOR_MAX_OVERLAP,

@@ -8,8 +8,7 @@ import pytest
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_learning.validation.all_problems import MAX_PROBLEMS
-from fog_learning.validation.job_reader import job_from, job_from_document
+from fog_learning.validation.job_reader import MAX_PROBLEMS, job_from, job_from_document
 from fogctl.show.output import Output
 
 LEARNER = 'name: a\nmethod: {name: fedavg}\nlearner: {import: "mine:Mine"}\n'

@@ -10,7 +10,7 @@ from fog_learning.models.spectral_layout import spectral_layout, spectral_width
 from fog_learning.serving.export.graph import GraphWriter, batched_value_info
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.screening import screen_model
-from fog_learning.serving.export.spectral import write_spectral
+from fog_learning.serving.export.zoo import write_spectral
 
 SOUND_EDGES = [
     *range(0, 48, 2),

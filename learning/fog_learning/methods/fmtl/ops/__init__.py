@@ -1,1 +1,1 @@
-"""The tensor code of MOCHA. Read `dual_ascent.py` first."""
+"""The tensor code of MOCHA. Read `solver.py` first."""

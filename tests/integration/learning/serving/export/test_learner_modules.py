@@ -17,8 +17,7 @@ from fog_common.disclosure import problem_of
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.learner import write_and_check_export
-from fog_learning.serving.export.learner_classes import assign_classes_to_output
+from fog_learning.serving.export.learner import assign_classes_to_output, write_and_check_export
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.torch_outputs import find_per_row_lists, named_tensors, non_tensor_notes
 from fog_learning.serving.export.writing import write

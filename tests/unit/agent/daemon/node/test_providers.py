@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.commands import provider_check
+from fog_agent.commands import check
 from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError
 
@@ -31,13 +31,13 @@ def test_an_invalid_provider_list_is_refused(tmp_path: Path, value: str, message
 
 def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
-        provider_check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), None)
+        check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), None)
     )
-    assert provider_check.check_providers(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
+    assert check.check_providers(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
     with pytest.raises(ConfigError, match="providers: tensorrt does not work: no libnvinfer"):
-        provider_check.check_providers(["tensorrt", "cuda"])
+        check.check_providers(["tensorrt", "cuda"])
 
 
 @pytest.mark.thorough
 def test_the_default_build_of_onnx_runtime_has_only_the_cpu():
-    assert provider_check.check_providers(None).startswith("cpu; this build of ONNX Runtime has no accelerator")
+    assert check.check_providers(None).startswith("cpu; this build of ONNX Runtime has no accelerator")
