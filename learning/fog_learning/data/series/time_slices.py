@@ -95,7 +95,6 @@ class _Texts:
         """Return the table with only these rows, which must be sorted."""
         import pyarrow as pa
 
-        pa.default_memory_pool().release_unused()
         by_file: dict[int, list[Batch]] = {}
         pieces = np.split(rows, rows.searchsorted(self.starts[1:-1]))
         for (number, load), start, piece in zip(self._batches, self.starts, pieces, strict=False):
