@@ -36,7 +36,7 @@ class RefusedSenders:
         self._senders: dict[str, SenderRecord] = {}
 
     def record_refusal(self, name: str, reason: str) -> None:
-        sender = self._senders[name] = self._senders.pop(name, None) or SenderRecord()  # the newest is the last
+        sender = self._senders[name] = self._senders.pop(name, SenderRecord())  # the newest is the last
         drop_oldest(self._senders, keep=MAX_SENDERS)
         sender.refused_count += 1
         sender.last_reason = reason

@@ -69,12 +69,8 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
         )
     encoder = _hidden_blocks("enc", parameters.hidden)
     decoder = _hidden_blocks("dec", parameters.hidden[::-1])
-    first, *rest = (
-        *encoder,
-        Block("code", (Linear("linear", width),)),
-        *decoder,
-        Block("head", (Linear("linear", values),)),
-    )
+    code, head = Block("code", (Linear("linear", width),)), Block("head", (Linear("linear", values),))
+    first, *rest = [*encoder, code, *decoder, head]
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
