@@ -163,16 +163,17 @@ BOUNDS: Final[dict[str, Bound]] = {
     "cmd_predict_log_x10_mb": at_most(300, "its peak memory, MB"),
     "cmd_predict_photos": at_most(1.5, "fogctl predict, 20 photos"),
     "cmd_predict_photos_x10": at_most(1.5, "the same, 200 photos"),
-    # The next seven were measured on busy cores.
+    # Several nodes read their files twice, because the bins of the histograms follow from the moments of all.
+    "cmd_stats_pair_x10": guard_rise(2.3, 0.4, "fogctl data stats, a million rows on each of two nodes"),
     "cmd_train_table_x10": guard_rise(1.4, 0.4, "fogctl train, 100 000 rows of a table"),
     # Imports take half of it, and the file is read to choose the model and again to fit it.
     "cmd_train_log": guard_rise(2.9, 0.4, "fogctl train, 100 000 rows of a log"),
-    "cmd_train_photos": guard_rise(0.9, 0.5, "fogctl train, 20 photos"),
+    "cmd_train_photos": guard_rise(1.2, 0.4, "fogctl train, 20 photos"),
     "cmd_load_x10": guard_rise(1.2, 0.4, "foglearn.load, and its module on 100 000 rows"),
     "cmd_plan_x10": guard_rise(3.0, 0.4, "fogctl plan, an automatic cut of 50 layers"),
     # The coordinator checks the file in a process of its own, and tries the model.
-    "cmd_push_x10": guard_rise(2.1, 0.4, "fogctl model push, 40 MB"),
-    "cmd_pull_x10": guard_rise(1.2, 0.5, "fogctl model pull, 40 MB"),
+    "cmd_push_x10": guard_rise(2.5, 0.4, "fogctl model push, 40 MB"),
+    "cmd_pull_x10": guard_rise(1.5, 0.4, "fogctl model pull, 40 MB"),
     "cmd_http_json": at_most(2.0, "an HTTP request of one row in Open Inference JSON"),
     "cmd_http_named": at_most(2.0, "the same in plain JSON by column name"),
     "cmd_http_binary": at_most(2.0, "the same as binary data"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from functools import partial
 
@@ -15,5 +16,6 @@ if __name__ == "__main__":
     parser.add_argument("rows", nargs="*", choices=ROWS, metavar="ROW", help=", ".join(ROWS))
     parser.add_argument("--size", type=int, help="measure each row with only this size of input")
     options = parser.parse_args()
+    os.environ.pop("FOGLEARN_DATA", None)  # a starting agent would read every data set there
     compile_sources()
     sys.exit(run_parts({"commands": partial(measure, options.rows, options.size)}, RESULTS_FOLDER / "commands.json"))

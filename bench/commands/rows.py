@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -57,11 +58,15 @@ def _docs(site: Site, _: int) -> Costs:
     return site.run(*FOGCTL, "docs", *words), site.run(*PLAIN, "search", ROOT / "docs", *words)
 
 
-def _stats(site: Site, rows: int) -> Costs:
-    file = site.input(write_table, rows)
-    with site.node_with_dataset("parts", file):
-        ours = site.run_on_fleet(*FOGCTL, "data", "stats", "parts", *site.broker_options)
-    return ours, site.run(*PLAIN, "stats", file)
+def _stats(site: Site, rows: int, nodes: int = 1) -> Costs:
+    """Each node has the whole table, so the plain program's time counts for each."""
+    file, name = site.input(write_table, rows), f"parts-{rows}-{nodes}"
+    with ExitStack() as holders:
+        for number in range(nodes):
+            holders.enter_context(site.node_with_dataset(name, file, number))
+        ours = site.run_on_fleet(*FOGCTL, "data", "stats", name, *site.broker_options)
+    plain = site.run(*PLAIN, "stats", file)
+    return ours, plain._replace(cpu_s=nodes * plain.cpu_s)
 
 
 def _train_table(site: Site, rows: int) -> Costs:
@@ -166,6 +171,7 @@ ROWS: Final = {
     "predict_photos": Row("`fogctl predict`, photos", _predict_photos, PHOTOS, "photos"),
     "status": Row("`fogctl status`", _status, runs=3),
     "stats": Row("`fogctl data stats`", _stats, LOGS, "rows"),
+    "stats_pair": Row("`fogctl data stats`, two nodes", partial(_stats, nodes=2), LOGS, "rows each"),
     "plan": Row("`fogctl plan`, with `cut: auto`", _plan, (5, 50), "layers"),
     "push": Row("`fogctl model push`", _push, (4, 40), "MB"),
     "pull": Row("`fogctl model pull`", _pull, (4, 40), "MB"),

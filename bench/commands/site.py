@@ -127,9 +127,9 @@ class Site(ExitStack):
         return self._urls[name]
 
     @contextmanager
-    def node_with_dataset(self, name: str, file: str) -> Iterator[None]:
+    def node_with_dataset(self, name: str, file: str, number: int) -> Iterator[None]:
         """Add a node that has this data set, and has finished the first look at it that every agent takes."""
-        node = f"holder-{Path(file).stem}"
+        node = f"holder-{name}-{number}"
         self.fleet.start_agent(node, datasets={name: str(self.folder / file)})
         with self.fleet.client(60.0) as client:
             poll(client, ListNodes(), lambda reply: any(each.node == node for each in reply.nodes))

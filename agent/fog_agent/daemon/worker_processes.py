@@ -349,7 +349,7 @@ class WorkerProcesses:
             return partial(ForkedProcess, spawner)
         command = self._config.worker_command or module_command("fog_agent.worker")
         variables = compact_heap_variables() if self._config.memory_mb and not torch_free else {}
-        return partial(_start_subprocess, command, **variables)
+        return partial(_start_subprocess, command, variables)
 
 
 class _WorkerProcess:
@@ -541,7 +541,7 @@ class _WorkerProcess:
 
 
 def _start_subprocess(
-    command: Sequence[str], sock: socket.socket, log_fd: int, **variables: str
+    command: Sequence[str], variables: dict[str, str], sock: socket.socket, log_fd: int
 ) -> subprocess.Popen[bytes]:
     fd = sock.fileno()
     return start_child((*command, "--fd", str(fd)), variables, log_fd, pass_fds=(fd,))

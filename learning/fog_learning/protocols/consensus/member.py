@@ -280,7 +280,7 @@ class ConsensusState(Struct):
         is_last_iteration = self.iteration + 1 >= self.iterations
         if self.is_final and is_last_iteration:
             params["last"] = 1
-        tag = ("mixed", self.iteration, *self.epoch)
+        tag: tuple[str | int, ...] = ("mixed", self.iteration, *self.epoch)
         return [self.channel.mix_op(refs, tag, params, output_handles, is_last_iteration)]
 
     def _drop_used_shares(self) -> None:
