@@ -70,7 +70,8 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     encoder = _hidden_blocks("enc", parameters.hidden)
     decoder = _hidden_blocks("dec", parameters.hidden[::-1])
     code, head = Block("code", (Linear("linear", width),)), Block("head", (Linear("linear", values),))
-    first, *rest = [*encoder, code, *decoder, head]
+    blocks = [*encoder, code, *decoder, head]
+    first, *rest = blocks
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
