@@ -2,201 +2,24 @@
 
 A sensor covers the whole "node", the "board" (the machine without its GPUs), or only the GPUs ("cards"). Without any
 sensor, the agent estimates its energy use from CPU time and traffic.
-
-`rapl` measures the energy of Intel and AMD processors and their DRAM, for a node's energy meter.
-
-It reads the RAPL (Running Average Power Limit) counters. Each counts the microjoules of one domain, such as a processor
-package.
-
-`pmic` measures the power of a Raspberry Pi 5 from the rails of its power management chip (PMIC).
-
-The readings come from the Pi's firmware tool, `vcgencmd pmic_read_adc`.
-
-`ina3221` measures the power of NVIDIA Jetson boards with their INA3221, a chip that monitors voltage and current.
 """
 
 from __future__ import annotations
 
-import re
-import shutil
-import subprocess
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from fog_common.compat.backports import Self
 from fog_common.energy.battery import Battery
 from fog_common.energy.guarded_reader import GuardedReader
-from fog_common.energy.model import READERS_WITHOUT_SENSOR, EnergyConfig, PmicFit
+from fog_common.energy.ina3221 import Ina3221
+from fog_common.energy.model import READERS_WITHOUT_SENSOR, EnergyConfig
 from fog_common.energy.nvml import Nvml
-from fog_common.energy.reader import EnergyReader, NoReading, PowerIntegrator, Sensor, SensorCoverage
+from fog_common.energy.pmic import Pmic
+from fog_common.energy.rapl import Rapl
+from fog_common.energy.reader import EnergyReader, Sensor
 from fog_common.errors import ConfigError
-from fog_common.system.board import is_pi5
 from fog_common.system.guarded_calls import GuardedCaller
-from fog_common.system.sysfs import read_int, read_string, scaled_product
-
-TOTAL_RAILS: Final = ("VDD_IN", "POM_5V_IN")
-"""The labels of the rail that supplies the entire board. The other rails are parts of it, so they are not added."""
-
-
-class Ina3221(PowerIntegrator):
-    """Reads the board's total rail from hwmon, where JetPack 5 and later expose it. AGX boards have no such rail."""
-
-    name = "ina3221"
-
-    def __init__(self, millivolts: Path, milliamps: Path) -> None:
-        super().__init__(lambda: scaled_product(read_int(millivolts), read_int(milliamps), 1e-6))
-
-    @classmethod
-    def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
-        """Return a reader that has passed a test reading, or None without such a rail. `root` contains `sys`."""
-        for folder in sorted((root / "sys/bus/i2c/devices").glob("*/hwmon/hwmon*")):
-            if read_string(folder / "name") != "ina3221":
-                continue
-            for label in sorted(folder.glob("in*_label")):
-                if read_string(label) in TOTAL_RAILS:
-                    channel = label.name.removeprefix("in").removesuffix("_label")
-                    return cls(folder / f"in{channel}_input", folder / f"curr{channel}_input").probe()
-        return None
-
-
-_RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
-RETRY_EVERY: Final = 12
-"""If `vcgencmd` keeps failing, it is run only once in this many readings."""
-
-
-class Pmic(PowerIntegrator):
-    """Sums the power of the PMIC's rails. After repeated failures it tries only occasionally.
-
-    The chip does not see all consumers, so a linear fit (`PmicFit`) corrects the sum, and the result is labelled
-    "fitted" instead of "measured".
-    """
-
-    name = "pmic"
-    source = "fitted"
-    period_s = 5.0
-
-    def __init__(self, fit: PmicFit, run: Callable[[], str]) -> None:
-        super().__init__(self.read_watts)
-        self._fit = fit
-        self._run_command = run
-        self._failure_count = 0
-        self._failure: str | None = None
-        """What to report if the last run of `vcgencmd` gave no reading. It is repeated while runs are skipped."""
-
-    @classmethod
-    def detect(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
-        """Return a reader if a test reading succeeds. Otherwise return None, or raise NoReading on a Pi 5.
-
-        Tests pass `run` in place of `vcgencmd`. The real program is looked for only if the file system `root` is `/`.
-        """
-        try:
-            if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
-                raise NoReading("vcgencmd is not installed")
-            return cls(config.pmic, run or run_vcgencmd).probe()
-        except NoReading:
-            if is_pi5(root):  # earlier models have the program, but no such PMIC
-                raise
-            return None
-
-    def read_watts(self) -> float | None:
-        if self._failure_count < 3 or self._failure_count % RETRY_EVERY == 0:
-            try:
-                rail_watts = total_rail_watts(self._run_command())
-                self._failure = "vcgencmd prints no rails"  # reported only if `rail_watts` is None
-            except OSError as error:
-                rail_watts = None
-                self._failure = f"vcgencmd fails: {error}"
-            if rail_watts is not None:
-                self._failure_count = 0
-                return self._fit.slope * rail_watts + self._fit.offset_w
-        self._failure_count += 1
-        self.failure_reason = self._failure
-        return None
-
-
-def total_rail_watts(text: str) -> float | None:
-    """Sum volts times amperes over the rails that report both, or return None if the output has no such rail."""
-    rails: dict[str, dict[str, float]] = {}
-    for rail, kind, value in _RAIL.findall(text):
-        rails.setdefault(rail, {})[kind] = float(value)
-    rail_watts = [rail["A"] * rail["V"] for rail in rails.values() if len(rail) == 2]
-    return sum(rail_watts) if rail_watts else None
-
-
-def run_vcgencmd() -> str:
-    """Return the output of `vcgencmd pmic_read_adc`.
-
-    Raises:
-        OSError: The program is missing or slow, or may open neither /dev/vcio_gencmd nor /dev/vcio.
-    """
-    try:
-        process = subprocess.run(
-            ["vcgencmd", "pmic_read_adc"],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=2.0,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise OSError("no answer within 2 s") from None
-    if process.returncode:
-        output = process.stderr.strip() or process.stdout.strip()
-        first_line, _, _ = output.partition("\n")
-        raise OSError(first_line or f"exit code {process.returncode}")
-    return process.stdout
-
-
-class Rapl:
-    """Sums the counters of processor packages and DRAM in /sys/class/powercap.
-
-    The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
-    """
-
-    # Every energy reader has these attributes.
-    name = "rapl"
-    source = "measured"  # the readings are used as they are, without a fitted correction
-    period_s = 30.0  # the longest time between two readings
-    interval_open = False  # True would mean that the last reading brought no new information
-    failure_reason: str | None = None
-    covers: SensorCoverage = "board"  # GPUs are not included
-
-    def __init__(self, domains: list[Path]) -> None:
-        self._domains = domains
-        self._last_readings = [read_int(domain / "energy_uj") for domain in domains]
-        self._counter_ranges = [read_int(domain / "max_energy_range_uj") for domain in domains]
-        self._joules = 0.0
-
-    @classmethod
-    def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
-        """Return a reader, or None if no counter is readable. `root` is the root of the file system."""
-        domains = []
-        for domain in sorted((root / "sys/class/powercap").glob("intel-rapl:*")):
-            name = read_string(domain / "name") or ""
-            if (name.startswith("package") or name == "dram") and read_int(domain / "energy_uj") is not None:
-                domains.append(domain)
-        return cls(domains) if domains else None
-
-    def read_joules(self, now: float) -> float | None:
-        """Return the joules since this reader was created, or None if those since the last reading are unknown."""
-        readings = [read_int(domain / "energy_uj") for domain in self._domains]
-        last_readings, self._last_readings = self._last_readings, readings
-        delta_uj = 0.0
-        for reading, last, counter_range in zip(readings, last_readings, self._counter_ranges, strict=True):
-            if reading is None or last is None:
-                return None
-            if reading >= last:
-                delta_uj += reading - last
-            elif counter_range:  # the counter has wrapped around
-                delta_uj += reading + counter_range - last
-            else:
-                return None
-        self._joules += delta_uj / 1e6
-        return self._joules
-
 
 SENSORS: Final[dict[str, type[Sensor]]] = {
     "pmic": Pmic,

@@ -216,7 +216,12 @@ ALLOWED = {
         f"agent/fog_agent/sources/{name}.py": {"time.time"}
         for name in ("frame_reader", "photo_folder", "sensor/source")
     },
-    "agent/fog_agent/worker/timestamps.py": {"datetime", "time.time"},  # the time of an event or a flat answer
+    "agent/fog_agent/worker/timestamps.py": {
+        "datetime",
+        "time.gmtime",
+        "time.strftime",
+        "time.time",
+    },  # the time of an event or a flat answer
     "agent/fog_agent/worker/events/publisher.py": {"time.time"},  # the time of a status
     "agent/fog_agent/daemon/recording/writers.py": {"datetime"},  # formats the time of a reading
     "agent/fog_agent/worker/monitor/drift_references.py": {"time.time"},  # the time of day, also across a restart
@@ -238,6 +243,7 @@ ALLOWED = {
     "learning/fog_learning/data/tables/reader/times.py": {"datetime"},  # reads the timestamps in a table
     "learning/fog_learning/data/tables/reader/records.py": {"datetime"},  # the durations in a workbook
     "learning/fog_learning/data/requests/dataframes.py": {"datetime"},  # the timestamps in a DataFrame
+    "api/foglearn/log_replay/series_replay.py": {"datetime"},  # the offset of a local time in a log
 }
 
 

@@ -13,12 +13,15 @@ from fog_agent.commands.check import check_energy_source, take_first_sample
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import load_config
 from fog_common.energy.battery import Battery
+from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import EnergyConfig, PmicFit
 from fog_common.energy.nvml import Nvml
 from fog_common.energy.nvml import NvmlDevices as NvidiaCards
+from fog_common.energy.pmic import Pmic, total_rail_watts
+from fog_common.energy.rapl import Rapl
 from fog_common.energy.reader import NoReading, PowerIntegrator
-from fog_common.energy.sensors import SENSORS, Ina3221, Pmic, Rapl, SensorDiscovery, total_rail_watts
+from fog_common.energy.sensors import SENSORS, SensorDiscovery
 from fog_common.errors import ConfigError
 from fog_common.system.guarded_calls import STUCK_TIMEOUT_S
 from support.boards import VCGENCMD_OUTPUT, battery_tree, jetson_tree, rapl_tree, write_tree
