@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError
-from fog_learning.training.flower.client import FlowerModule
+from fog_learning.training.flower.module import FlowerModule
 
 SOURCE = """
 import torch

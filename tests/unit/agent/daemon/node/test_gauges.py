@@ -15,9 +15,10 @@ from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig
 from fog_common.energy.guarded_reader import GuardedReader
+from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.sensors import RETRY_INTERVAL_S, Ina3221
+from fog_common.energy.sensors import RETRY_INTERVAL_S
 from fog_common.system import guarded_calls
 from fog_common.telemetry.metrics import joules_counter
 from fog_common.wire.control.messages import Announce, Heartbeat, decode, encode
