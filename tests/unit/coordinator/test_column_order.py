@@ -30,7 +30,7 @@ SORTED = ("a", "b", "c")
 def test_only_a_new_job_whose_nodes_agree_gets_their_order(monkeypatch, orders, inputs, listed):
     summaries = [ExampleSummary((3,), SORTED, file_order=tuple(order) or UNSET) for order in orders]
     monkeypatch.setattr(column_order, "example_sets", lambda *_: {"": dict(enumerate(summaries))})
-    monkeypatch.setattr(column_order, "workers_of", lambda *_: {})
+    monkeypatch.setattr(column_order, "replace_workers", lambda *_: None)
     data, specs = Data(name="set", scale="none"), []
     job = SimpleNamespace(inputs=inputs, spec={"data": {}})
     column_order.apply_file_order(

@@ -72,6 +72,7 @@ def test_nodes_that_have_too_many_classes_together_are_refused():
     job = SimpleNamespace(
         spec={"model": {"name": "detector"}, "data": {"name": "parts", "local": True, "scale": "none"}}
     )
+    job.model_section = job.spec["model"]
     summaries = {
         node: ExampleSummary(shape=(3, 8, 8), classes=tuple(f"{node}{number}" for number in range(60))) for node in "ab"
     }

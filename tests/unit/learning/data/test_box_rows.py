@@ -98,6 +98,7 @@ def test_the_coordinator_accepts_a_node_without_boxes_but_no_other_spelling(
     }
     monkeypatch.setattr(consistency, "workers_of", lambda *_: workers)
     job: Any = SimpleNamespace(spec={"model": {"name": "detector"}, "data": {"name": "shapes", "local": True}})
+    job.model_section = job.spec["model"]
     nodes: Any = None
     assert "called cone on pi-1, but Cone on pi-3" in str(consistency._classes_mismatch(job, nodes))
     del workers["pi-3"]
