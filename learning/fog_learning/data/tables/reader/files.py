@@ -11,7 +11,7 @@ from msgspec import structs
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
-from fog_learning.data.errors import DataError
+from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader.header_detection import Empty
 from fog_learning.data.tables.reader.logger_files import holds_json_lines, logger_suffix
 from fog_learning.data.tables.reader.parts import find_day_first, is_large, parts_of, sample_of
@@ -58,6 +58,8 @@ class TableFiles:
     """Remarks for the user about files that were left out."""
     _day_first: bool | None = field(default=None, repr=False)
     """For a part, the order of day and month that the whole table shows."""
+    _orders: dict[int, bool] | None = field(default=None, repr=False)
+    """Shared by the parts of a table: whether each column's dates have begun with the day so far."""
 
     def read(self, kinds: Mapping[int, ColumnKind | None], conventions: TableConventions | None = None) -> Table:
         """Read the columns that `kinds` lists by position, each as its kind. A kind of None is inferred.
@@ -75,12 +77,18 @@ class TableFiles:
         if self._day_first is not None:
             conventions = structs.replace(conventions, day_first=self._day_first)
         try:
-            return read_table(self._sources, kinds, self._format, self._notes, conventions)
+            table = read_table(self._sources, kinds, self._format, self._notes, conventions)
         except MemoryError:
             raise DataError(
                 f"{self.files[0]} needs more memory than is free; {REMEDY}",
                 f"it needs more memory than is free; {REMEDY}",
             ) from None
+        for position, column in table.columns.items():
+            order = column.conventions.day_first
+            if self._orders is not None and order is not None and self._orders.setdefault(position, order) != order:
+                problem = "earlier dates were read with day and month the other way round; set data.format.day_first"
+                raise AmbiguousDataError(f"{table.locate_row(0)}: {problem}", problem)
+        return table
 
     def count_rows(self) -> int:
         """Count the rows quickly, for showing progress. Empty lines and headers may be among them."""
@@ -92,10 +100,11 @@ class TableFiles:
     def parts(self) -> Iterator[TableFiles]:
         """Yield the rows in consecutive parts, of which only one is in memory."""
         day_first = None
+        orders: dict[int, bool] = {}
         for number, sources in enumerate(parts_of(self._sources)):
             if number == 0 and self._format.day_first is None:
                 day_first = find_day_first(sources, self._sources)
-            yield replace(self, _sources=sources, _day_first=day_first)
+            yield replace(self, _sources=sources, _day_first=day_first, _orders=orders)
 
     def sample(self) -> tuple[TableFiles, int]:
         """Return a bounded number of runs of rows from all over the table, and the number of all its rows."""

@@ -483,6 +483,12 @@ def test_all_parts_read_day_and_month_in_the_order_that_a_later_one_shows(tmp_pa
     assert read_parts(file)[0][0] == 31 * 86400
 
 
+def test_parts_with_years_of_two_digits_are_never_read_in_two_orders(tmp_path: Path, small_parts: None):
+    (file := tmp_path / "t.csv").write_text("time,a\n" + "01.02.70 08:00,1\n" * 40 + "01.13.70 08:00,1\n")
+    with pytest.raises(AmbiguousDataError, match=r"other way round; set data\.format\.day_first"):
+        read_parts(file)
+
+
 # -- one table in random dialects ----------------------------------------------------------
 
 
