@@ -183,7 +183,7 @@ class WorkerProcesses:
         self._link_limits = LinkLimits()
         self._alarm_clock = AlarmClock()
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
-        self._shared = SharedProcess(partial(_start_subprocess, SHARED_PROCESS_COMMAND))
+        self._shared = SharedProcess(partial(_start_subprocess, SHARED_PROCESS_COMMAND, {}))
 
     def start(
         self,
