@@ -293,7 +293,7 @@ class Adoption:
             if full_table is not None:
                 self._adopt(now, node.node, table, full_table)
                 return
-        # The root has the full table, as has its buddy, which replicates its checkpoints.
+        # The root has the full table, as has the holder of its replicas.
         full_table_nodes = [
             *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
             *filter(None, [partial_table.buddies.get(partial_table.root)]),
