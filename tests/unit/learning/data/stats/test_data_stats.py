@@ -345,3 +345,20 @@ def test_a_single_node_reads_its_files_once_for_the_same_histograms(tmp_path: Pa
     columns = alone.stats().columns
     assert columns == beside_a_node_without_rows.stats().columns and columns[0].histogram is not None
     assert len(alone.messages) == 2
+
+
+def test_a_node_reads_its_files_once_if_the_others_are_offline(tmp_path: Path):
+    fleet = DirectStatsClient({"pi-1": write_table(tmp_path / "a.csv", sensor_columns(1))})
+    columns = fleet.stats().columns
+    fleet.states["pi-2"] = "offline"
+    fleet.messages.clear()
+    stats = fleet.stats()
+    assert stats.columns == columns and len(fleet.messages) == 2
+    assert [(finding.kind, finding.nodes) for finding in stats.findings] == [("no_answer", ("pi-2",))]
+
+
+def test_a_node_that_has_just_returned_shares_the_bins(tmp_path: Path):
+    fleet = DirectStatsClient({f"pi-{n}": write_table(tmp_path / f"{n}.csv", sensor_columns(n)) for n in (1, 2)})
+    columns = fleet.stats().columns
+    fleet.states["pi-1"] = "offline"
+    assert fleet.stats().columns == columns
