@@ -98,6 +98,15 @@ def test_answers_come_before_a_late_row_is_read(tmp_path, capsys, table, shorten
     assert json.loads(run(capsys, "predict", result, str(table), "--json")[1])["status"] == "error"
 
 
+def test_a_row_of_totals_is_refused_in_batches_too(tmp_path, capsys, table, shorten_batches):
+    table.write_text(table.read_text() + f"{ROWS / 2},,\n")
+    command = ("predict", write_result(tmp_path, WITH_WORDS), str(table))
+    code, _, error = whole = run(capsys, *command)
+    assert code == 2 and f"line {ROWS + 2}: the row holds the totals" in error
+    shorten_batches()
+    assert run(capsys, *command) == whole
+
+
 def test_python_gets_the_answers_of_the_command_and_hears_of_the_progress(tmp_path, capsys, table, shorten_batches):
     shorten_batches()
     result, reports = write_result(tmp_path, WITH_WORDS), []

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from fog_common.wire.data.recorded_tables import is_recorded_table
-from fog_learning.data.tables.reader.field_values import is_missing
+from fog_learning.data.tables.reader.field_values import detect_decimal_marks, is_missing
 from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport, Size, TableSource
 
 PART_VALUES: Final = 400_000
@@ -19,6 +20,7 @@ _TELLING_DATES: Final = {
     True: r"^\s*(1[3-9]|[23]\d)[-/.]\d\d?[-/.]\d{4}",
     False: r"^\s*\d\d?[-/.](1[3-9]|[23]\d)[-/.]\d{4}",
 }
+_found_decimals: Final[WeakKeyDictionary[TableSource, dict[int, str | None]]] = WeakKeyDictionary()
 
 Sources = tuple[tuple[TableSource, Sequence[int]], ...]
 
@@ -30,12 +32,12 @@ class HeldRows(TableSource):
         for name in TableSource.__annotations__:
             setattr(self, name, getattr(file, name))
         self.as_text = file.as_text  # type: ignore[method-assign]
-        self._file = file
+        self.origin = file
         self._batches = batches
         self._report = report
 
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
-        return HeldRows(self._file.for_value_columns(positions), self._batches, self._report)
+        return HeldRows(self.origin.for_value_columns(positions), self._batches, self._report)
 
     def measure(self, positions: Sequence[int]) -> Iterator[Size]:
         return (Size(len(batch.lines)) for batch in self._batches)
@@ -45,6 +47,7 @@ class HeldRows(TableSource):
         report.skipped_counts += self._report.skipped_counts
         report.lacks_final_newline = self._report.lacks_final_newline
         report.is_whole_file = self._report.is_whole_file
+        report.parts_before = self._report.parts_before
         return (Batch(batch.lines, [batch.columns[position] for position in positions]) for batch in self._batches)
 
 
@@ -57,6 +60,7 @@ def parts_of(sources: Sources) -> Iterator[Sources]:
             if _values(held) >= PART_VALUES and 10 * _values([batch]) >= _values(held[-1:]):
                 yield ((HeldRows(file, held, ReadReport(is_whole_file=False)), positions),)
                 report.is_whole_file = False
+                report.parts_before += 1
                 held = []
             held.append(batch)
         if _values(held):
@@ -84,6 +88,16 @@ def find_day_first(first_part: Sources, sources: Sources) -> bool | None:
                 if any(has_match(file, *column, pattern) for column in zip(wanted, batch.columns, strict=True)):
                     return day_first
     return None
+
+
+def find_decimal(file: TableSource, position: int) -> str | None:
+    """Return the decimal mark, if any number of a file's column shows it. The numbers of one part may not."""
+    found = _found_decimals.setdefault(file, {})
+    if position not in found:
+        columns = (file.as_text(position, batch.columns[0]) for batch in file.batches([position], ReadReport()))
+        marks = (detect_decimal_marks(map(str.strip, texts.unique().to_pylist())) for texts in columns)
+        found[position] = next((max(shown) for shown in marks if shown), None)
+    return found[position]
 
 
 def sample_of(sources: Sources) -> tuple[Sources, int]:

@@ -1,13 +1,15 @@
 """Reads the requested columns from all files of a table, and converts each to its kind.
 
 Files that look cut off, or that end in a row of totals, are refused. What was guessed or skipped is collected as notes.
+If the last part of a long file looks so, the parts before it are read again, and all rows decide.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Mapping, Sequence
-from itertools import accumulate
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, islice
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -18,6 +20,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import parse_plain_numbers, without_texts
+from fog_learning.data.tables.reader.parts import HeldRows, find_decimal, parts_of
 from fog_learning.data.tables.reader.size import MemoryBudget, check_distinct_texts_fit
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Column, Table
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
 _MAX_NOTES: Final = 12
+
+Columns = Mapping[int, Column]
 
 
 class _FileColumns:
@@ -95,6 +100,17 @@ class _FileColumns:
             self._read_texts([position])
         return [without_texts(chunk, self._missing_marks) for chunk in self.texts.get(position, ())]
 
+    def parse_numbers(self, position: int, configured_decimal: str | None) -> tuple[Array, str]:
+        """Return a column of `texts` as numbers, with a note. A part asks its file if the decimal mark is unclear."""
+        source, texts = self.source, self.text(position)
+        try:
+            return typed.parse_numbers(texts, configured_decimal, source.decimal, source.default_decimal)
+        except typed.Wrong as error:
+            if not (error.ambiguous and isinstance(source, HeldRows)):
+                raise
+            decimal = find_decimal(source.origin, self.positions[position])
+            return typed.parse_numbers(texts, configured_decimal, decimal, source.default_decimal)
+
 
 class _RowLocator:
     """Maps a row index to its file and line, without keeping any values alive."""
@@ -140,6 +156,13 @@ def read_table(
         for source, positions in files
     ]
     locate_row = _RowLocator(loaded_files)
+
+    def earlier_parts() -> Iterator[Columns]:
+        """If this is the last part of a file, yield its other parts."""
+        (source, positions), count = files[0], loaded_files[0].report.parts_before
+        for part in islice(parts_of(((source.origin, positions),)), count) if isinstance(source, HeldRows) else ():
+            yield read_table(part, kinds, format, (), conventions).columns
+
     columns = {}
     files_by_note: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
     for file in loaded_files:
@@ -158,7 +181,7 @@ def read_table(
         check_distinct_texts_fit(f"{first_source.location}, column {name},", texts)
         try:
             columns[position], column_notes = _build_column(loaded_files, position, kind, format, conventions)
-            _check_not_truncated(loaded_files, position, columns[position])
+            _check_not_truncated(loaded_files, position, columns[position], earlier_parts())
         except typed.Wrong as error:
             raise (AmbiguousDataError if error.ambiguous else DataError)(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
@@ -169,7 +192,7 @@ def read_table(
         for file in loaded_files:
             file.texts.pop(position, None)
             file.numbers.pop(position, None)
-    _check_no_totals_row(loaded_files, columns, locate_row)
+    _check_no_totals_row(loaded_files, columns, locate_row, earlier_parts())
     sentences = []
     for note, locations in files_by_note.items():
         other_files = f" and {len(locations) - 1} more" if len(locations) > 1 else ""
@@ -228,11 +251,8 @@ def _parse_numbers(
         if position in file.numbers:
             chunks.append(np.frombuffer(file.numbers[position]))
             continue
-        source = file.source
         try:
-            values, note = typed.parse_numbers(
-                file.text(position), format.decimal, source.decimal, source.default_decimal
-            )
+            values, note = file.parse_numbers(position, format.decimal)
         except typed.Wrong as error:
             error.row += sum(map(len, chunks))
             raise
@@ -242,66 +262,86 @@ def _parse_numbers(
     return chunks[0] if len(chunks) == 1 else np.concatenate(chunks), notes
 
 
-def _check_not_truncated(loaded_files: Sequence[_FileColumns], position: int, column: Column) -> None:
+def _check_not_truncated(
+    loaded_files: Sequence[_FileColumns], position: int, column: Column, earlier_parts: Iterable[Columns]
+) -> None:
     """Raise the parse error `Wrong` if a file lacks its final newline and its last value looks cut off."""
     for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
         may_be_cut_off = file.report.lacks_final_newline and file.positions[position] == len(file.source.names) - 1
-        if not may_be_cut_off:
+        if not may_be_cut_off or column.kind not in ("word", "number") or column.missing[end - 1]:
             continue
-        if reason := _truncation_evidence(column, end - 1):
+        value = column.values[end - 1]
+        earlier = (part[position] for part in earlier_parts if part[position].kind == column.kind)
+        if column.kind == "word":
+            reason = _cut_word_evidence(column.words[value], chain([column], earlier))
+        else:
+            reason = _cut_number_evidence(
+                value, chain([np.delete(column.values, end - 1)], (each.values for each in earlier))
+            )
+        if reason:
             remedy = "complete or remove the line, or add a line end if it is right"
             public_message = "the last line has no line end and seems to be cut off"
             raise typed.Wrong(end - 1, f"{public_message}, since {reason}; {remedy}", f"{public_message}; {remedy}")
 
 
-def _truncation_evidence(column: Column, row: int) -> str | None:
-    """Return why the value in this row looks like the beginning of a longer one, or None if it does not."""
-    value = column.values[row]
-    if column.kind == "word" and value >= 0:  # an index into `words`, or -1 if missing
-        counts = np.bincount(column.values[column.values >= 0])
-        word = column.words[value]
-        longer = (
-            other for other, count in zip(column.words, counts, strict=True) if count > 1 and other.startswith(word)
-        )
-        # Digits are exempt: a class 1 that occurs once is more likely than a class 10 that was cut off.
-        if counts[value] == 1 and not word.isdigit() and (full_word := next(longer, None)):
-            return f"{word[:40]!r} stands nowhere else and is the beginning of {full_word[:40]!r}"
-    elif column.kind == "number":
-        others = np.abs(np.delete(column.values, row))
-        others = others[np.isfinite(others)]
-        if len(others) >= 10 and float(value).is_integer() and others.min() >= 10 and 0 < 5 * abs(value) < others.min():
-            return f"{value:g} has fewer digits than all other values (the smallest is {others.min():g})"
-    return None
+def _cut_word_evidence(word: str, parts: Iterable[Column]) -> str | None:
+    """Return why a word of this column looks like the beginning of a longer one, or None if it does not."""
+    if word.isdigit():  # a class 1 that occurs once is more likely than a class 10 that was cut off
+        return None
+    counts = Counter[str]()
+    for part in parts:
+        part_counts = zip(part.words, np.bincount(part.values[part.values >= 0]).tolist(), strict=True)
+        counts.update({other: count for other, count in part_counts if other.startswith(word)})
+        if counts[word] > 1:
+            return None
+    full_word = next((other for other, count in counts.items() if count > 1), None)
+    return full_word and f"{word[:40]!r} stands nowhere else and is the beginning of {full_word[:40]!r}"
+
+
+def _cut_number_evidence(value: float, others: Iterable[Array]) -> str | None:
+    """Return why a number looks like the beginning of a longer one, or None if it does not."""
+    count, smallest = 0, np.inf
+    for values in others:
+        sizes = np.abs(values[np.isfinite(values)])
+        count, smallest = count + len(sizes), sizes.min(initial=smallest)
+        if not (float(value).is_integer() and smallest >= 10 and 0 < 5 * abs(value) < smallest):
+            return None
+    return f"{value:g} has fewer digits than all other values (the smallest is {smallest:g})" if count >= 10 else None
 
 
 def _check_no_totals_row(
-    loaded_files: Sequence[_FileColumns], columns: Mapping[int, Column], locate_row: _RowLocator
+    loaded_files: Sequence[_FileColumns], columns: Columns, locate_row: _RowLocator, earlier_parts: Iterable[Columns]
 ) -> None:
-    """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets.
-
-    To rule out chance, a total must sum at least 7 nonzero values, and be more than twice as large as each. At least
-    half of the first 20 numeric columns must have one.
-    """
-    numeric_columns = [column.values for column in columns.values() if column.kind == "number"]
+    """Raise `DataError` if a file's last row holds the sums of the rows above, as is common in spreadsheets."""
+    numbers = [(position, column.values) for position, column in columns.items() if column.kind == "number"][:20]
     for file, end in zip(loaded_files, accumulate(file.rows for file in loaded_files), strict=True):
-        if file.rows < 8 or not file.report.is_whole_file:
+        if not (numbers and file.rows and (file.report.is_whole_file or file.report.parts_before)):
             continue
-        columns_with_total = 0
-        for values in numeric_columns[:20]:
-            last = values[end - 1]
-            above = values[end - file.rows : end - 1]
-            if (
-                np.isfinite(last)
-                and abs(last) > 2 * abs(above[-1])
-                and np.isfinite(above).all()
-                and np.count_nonzero(above) >= 7
-            ):
-                # The sum need not be exact, because a spreadsheet saves rounded numbers.
-                is_total = abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last)
-                if is_total:
-                    columns_with_total += 1
-        if columns_with_total and 2 * columns_with_total >= len(numeric_columns[:20]):
+        above = {position: values[end - file.rows : end - 1] for position, values in numbers}
+        earlier = ({position: part[position].values for position in above} for part in earlier_parts)
+        if _are_totals({position: values[end - 1] for position, values in numbers}, chain([above], earlier)):
             raise DataError(
                 f"{locate_row(end - 1)}: the row holds the totals of the rows above; remove it",
                 "the last row holds the totals of the rows above; remove it",
             )
+
+
+def _are_totals(row: Mapping[int, float], above: Iterable[Mapping[int, Array]]) -> bool:
+    """Whether at least half of a row's numbers are the sums of their columns, which `above` gives in parts.
+
+    To rule out chance, a total must sum at least 7 nonzero values, and be more than twice as large as each.
+    """
+    sums = {position: 0.0 for position, value in row.items() if np.isfinite(value)}
+    nonzero = Counter[int]()
+    for part in above:
+        for position in [*sums]:
+            if abs(row[position]) > 2 * np.abs(part[position]).max(initial=0):  # false with a missing value
+                sums[position] += part[position].sum()
+                nonzero[position] += int(np.count_nonzero(part[position]))
+            else:
+                del sums[position]
+        if 2 * len(sums) < len(row):
+            return False
+    # The sum need not be exact, because a spreadsheet saves rounded numbers.
+    totals = [each for each in sums if nonzero[each] >= 7 and abs(sums[each] - row[each]) <= 1e-3 * abs(row[each])]
+    return 2 * len(totals) >= len(row)

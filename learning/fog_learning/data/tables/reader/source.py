@@ -87,6 +87,8 @@ class ReadReport:
     lacks_final_newline: bool = False
     """The last row has no line end."""
     is_whole_file: bool = True
+    parts_before: int = 0
+    """For the last part of a file, the number of its other parts."""
 
 
 class TableSource:

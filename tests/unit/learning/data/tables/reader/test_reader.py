@@ -478,6 +478,40 @@ def test_the_end_of_a_part_is_not_taken_for_a_row_of_totals(tmp_path: Path, smal
     assert read_parts(file) == [[1] * 9 + [9]] * 3
 
 
+@pytest.mark.parametrize(
+    ("text", "refusal"),
+    [
+        ("a,b\n" + "1.5,2\n" * 90 + "135,180\n", "line 92: the row holds the totals"),
+        ("a,b\n" + "1.5,2\n" * 90 + "999,999\n", ""),
+        ("a,b\n" + ",\n200,200\n" + "1.5,2\n" * 90 + "335,380\n", ""),
+        ("a,b\n" + "1,3\n" + "1,1200\n" * 90 + "1,12", ""),
+        ("a,b\n" + "1,1100\n" + "1,1200\n" * 90 + "1,12", "the smallest is 1100"),
+        ("a,b\n" + "1,worn\n" + "1,worn out\n" * 90 + "1,worn", ""),
+        ("a,b\n" + "1,worn out\n" * 2 + "1,idle\n" * 90 + "1,worn", "is the beginning of 'worn out'"),
+        ("a;b\n" + "1;1,500\n" * 400 + "1;1,5\n" + "1;1,500\n" * 50, ""),
+        ("a;b\n" + "1;1.500\n" * 400 + "1;1.5\n", ""),
+        ("a;b\n" + "1;1.500\n" * 400 + "1;1.500,5\n", ""),
+        ("a;b\n" + "1;1,500\n" * 400, "line 2, column b: '1,500' may be 1500 or 1.5"),
+    ],
+    ids=lambda text: repr(text[-16:]),
+)
+def test_parts_give_the_rows_or_the_error_of_the_whole_table(
+    tmp_path: Path, request: pytest.FixtureRequest, text: str, refusal: str
+):
+    def outcome(tables: Any) -> Any:
+        try:
+            columns = (table.read({0: None, 1: None}).columns.values() for table in tables)
+            return [row for pair in columns for row in zip(*map(plain, pair), strict=True)]
+        except DataError as error:
+            return str(error)
+
+    (file := tmp_path / "t.csv").write_text(text)
+    whole = outcome([open_table([file])])
+    assert refusal in whole if refusal else isinstance(whole, list)
+    request.getfixturevalue("small_parts")
+    assert outcome(open_table([file]).parts()) == whole
+
+
 def test_all_parts_read_day_and_month_in_the_order_that_a_later_one_shows(tmp_path: Path, small_parts: None):
     (file := tmp_path / "t.csv").write_text("time,a\n" + "01/02/1970,1\n" * 40 + "13/02/1970,1\n")
     assert read_parts(file)[0][0] == 31 * 86400
