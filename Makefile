@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 # a full installation serves the demo too
 DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
-# onnxruntime and ortools have no build for Python 3.15 yet, so .python-version says 3.14; a board may have only an older one
+# onnxruntime has no build for Python 3.15 yet, so .python-version says 3.14; a board may have only an older one
 PYTHON ?= $(shell for p in python$(file < .python-version) python3.13 python3.12 /usr/bin/python3 python3.11; do \
 	"$$p" -c 'import sys, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=

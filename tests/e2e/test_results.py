@@ -35,6 +35,7 @@ SNIPPETS: Final = [
     block.split("```")[0]
     for block in (ROOT / "docs/how-to/use-a-result.md").read_text(encoding="utf-8").split("```python\n")[1:]
 ]
+LOADING: Final = next(snippet for snippet in SNIPPETS if "foglearn.load(" in snippet)
 
 
 def write(file: Path, rows: list[list[Any]], columns: tuple[str, ...]) -> None:
@@ -115,20 +116,20 @@ def run_snippet(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
 def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(rooms: CommandRunner):
     summary = json.loads((rooms.home / "rooms.json").read_text())
     rows, labels = raw_test_rows(rooms.home, CLOUD_NODE)
-    assert len(list(filter(None, SNIPPETS[0].splitlines()))) == 5
-    assert run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(
+    assert len(list(filter(None, LOADING.splitlines()))) == 5
+    assert run_snippet(LOADING, rooms.home, rows=rows, labels=labels)["accuracy"] == pytest.approx(
         summary["numbers"]["accuracy"]
     )
     for node in OFFSETS:
         rows, labels = raw_test_rows(rooms.home, node)
-        assert run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
+        assert run_snippet(LOADING, rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
 
 
 def test_without_foglearn_the_file_gives_the_same_scores(rooms: CommandRunner):
     from support.own_models import Gait
 
     rows, labels = raw_test_rows(rooms.home, CLOUD_NODE)
-    ours = run_snippet(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["scores"]
+    ours = run_snippet(LOADING, rooms.home, rows=rows, labels=labels)["scores"]
     theirs = run_snippet(SNIPPETS[-1], rooms.home, rows=rows, own=Gait((3,), 2))["scores"]
     assert (ours - theirs).abs().max() < 1e-5
 

@@ -15,10 +15,11 @@ from fog_learning.data.job_options import load_options
 from fog_learning.data.series.column_matching import split_tags
 from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
 from fog_learning.data.series.layout import read_any_layout
+from fog_learning.data.series.machines import MachineReader
 from fog_learning.data.series.timeline import format_time
 from fog_learning.data.stats.measure import read_dataset_columns
 from fog_learning.data.stats.series_pattern import by_quantity
-from fog_learning.data.tables.reader import open_table
+from fog_learning.data.tables.reader import TableFiles, open_table
 from fog_learning.job.table_format import TableFormat
 from fog_learning.validation.job_reader import job_from
 from foglearn.training import choose_local_job
@@ -179,13 +180,17 @@ def test_a_wide_export_may_have_one_quality_for_the_row(tmp_path):
     assert_is_the_pump(write(tmp_path, f"time,{','.join(LEVELS)},Qualität", lines))
 
 
-def test_the_quality_of_a_product_does_not_hide_its_readings(tmp_path):
+@pytest.mark.parametrize(("good", "bad"), [("good", "bad"), (1, 0)])
+@pytest.mark.parametrize(
+    ("header", "is_hidden"),
+    [("weld,quality", False), ("weld,weld_quality", False), ("flow,flow_quality", True)],
+)
+def test_only_the_quality_of_a_sensor_hides_living_readings(tmp_path, header, is_hidden, good, bad):
     lines = [
-        f"{START + timedelta(minutes=at)},{value(at, 'FT1')},{'bad' if at in OUTAGE else 'good'}"
-        for at in range(MINUTES)
+        f"{START + timedelta(minutes=at)},{value(at, 'FT1')},{bad if at in OUTAGE else good}" for at in range(MINUTES)
     ]
-    _, replayed = trained_and_replayed(write(tmp_path, "time,width,quality", lines))
-    assert not replayed.features["width"].missing.any()
+    _, replayed = trained_and_replayed(write(tmp_path, f"time,{header}", lines))
+    assert np.flatnonzero(replayed.features[header[:4]].missing).tolist() == [*OUTAGE] * is_hidden
 
 
 @pytest.mark.parametrize("suffix", ["status", "state", "stage", "on"])
@@ -195,10 +200,11 @@ def test_the_readings_of_a_machine_that_stands_are_kept(tmp_path, suffix):
         assert columns.features["FT1"].values[OUTAGE].tolist() == [0] * len(OUTAGE)
 
 
-def test_a_setpoint_of_192_is_no_code_of_opc(tmp_path):
-    header = "time," + ",".join(f"{tag},{tag}_sp" for tag in LEVELS)
+@pytest.mark.parametrize(("suffix", "other"), [("soll", 180), ("sp", 80), ("setpoint", 0)])
+def test_a_setpoint_of_192_is_no_code_of_opc(tmp_path, suffix, other):
+    header = "time," + ",".join(f"{tag},{tag}_{suffix}" for tag in LEVELS)
     for columns in trained_and_replayed(
-        write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{192 if ok else 180}"))
+        write(tmp_path, header, wide_lines(str, lambda v, ok: f"{v},{192 if ok else other}"))
     ):
         assert not columns.features["FT1"].missing.any()
 
@@ -266,6 +272,7 @@ def test_an_empty_cell_stands_for_the_last_reading_where_only_changes_are_writte
         ("machine,time,value", ("press", "lathe", "mill")),
         ("Anlage,Zeit,Wert", ("Pumpe 1", "Pumpe 2", "Pumpe 3")),
         ("site,time,power", ("north", "south", "yard")),
+        ("room,time,lux", ("hall", "office", "cellar")),
     ],
 )
 def test_machines_with_one_quantity_stay_machines(tmp_path, header, names):
@@ -322,6 +329,48 @@ def test_the_tags_of_two_pumps_give_two_machines(tmp_path, is_wide):
     for columns in trained_and_replayed(file):
         assert (columns.group.words, {*columns.features}) == (("pump-1", "pump-2"), {*LEVELS})
         assert columns.features["FT1"].values[[0, MINUTES]].tolist() == [value(0, "FT1"), 2 * value(0, "FT1")]
+
+
+def test_tags_of_like_levels_give_machines_under_any_header(tmp_path):
+    tags = [f"pump-{pump}.{phase}" for pump in (1, 2) for phase in ("Rot", "Gelb")]
+    lines = [f"{START + timedelta(minutes=at)},{tag},{value(at, 'FT1')}" for at in range(MINUTES) for tag in tags]
+    for columns in trained_and_replayed(write(tmp_path, "hetki,kohde,arvo", lines)):
+        assert (columns.group.words, {*columns.features}) == (("pump-1", "pump-2"), {"Rot", "Gelb"})
+
+
+@pytest.mark.parametrize("silent", [{"FT1"}, {*LEVELS}])
+def test_a_regular_reading_is_not_held_through_a_dropout(tmp_path, silent):
+    lines = long_lines(lambda time, tag, reading, ok: f"{time},{tag},{reading}" * (ok or tag not in silent))
+    for columns in trained_and_replayed(write(tmp_path, "time,tag,value", filter(None, lines))):
+        minutes = (columns.time.values - epoch(START))[~columns.features["FT1"].missing] / 60
+        assert minutes.tolist() == [at for at in range(MINUTES) if at not in OUTAGE[2:]]
+
+
+@pytest.mark.parametrize(
+    "readings", [[*NOISE[:5, 0], *range(5, 100)], [*NOISE[:99, 0], 0]], ids=["to a set point", "to zero"]
+)
+def test_a_reading_that_comes_to_rest_is_held(tmp_path, readings):
+    lines = long_lines(lambda time, tag, reading, ok: f"{time},{tag},{reading or 1}")
+    lines += [f"{START + timedelta(minutes=at)},valve,{reading}" for at, reading in enumerate(readings)]
+    for columns in trained_and_replayed(write(tmp_path, "time,tag,value", sorted(lines))):
+        assert {*columns.features["valve"].values[99:]} == {readings[-1]}
+
+
+@pytest.mark.parametrize("outage", [range(70), range(92), range(80, 150)])
+@pytest.mark.parametrize(("name", "good", "bad"), [("quality", 192, 0), ("jakość", "dobra", "zła")])
+def test_training_knows_the_marks_in_a_part_that_lies_within_an_outage(tmp_path, monkeypatch, name, good, bad, outage):
+    monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
+    lines = [
+        f"{START + timedelta(minutes=at)},{tag}," + (f"0,{bad}" if at in outage else f"{value(at, tag)},{good}")
+        for at in range(MINUTES)
+        for tag in LEVELS
+    ]
+    files = [tmp_path / f"{part}.csv" for part in range(3)]
+    for file, part in zip(files, (lines[:270], lines[270:420], lines[420:]), strict=True):
+        file.write_text("\n".join([f"time,tag,value,{name}", *part, ""]))
+    reader = MachineReader(files, LoadOptions(labelled=False, windows=Windowing(10, 1, "time")))
+    values = np.concatenate([rows.values[:, reader.features.index("FT1")] for rows in reader.groups()])
+    assert values[~np.isnan(values)].tolist() == [value(at, "FT1") for at in range(MINUTES) if at not in outage]
 
 
 def test_a_few_dropouts_leave_a_series_a_series(tmp_path):

@@ -60,6 +60,13 @@ def two_machines():
     return hall(**{"pump-10": troubled(), "pump-9": troubled(2)[300:2500]}).sort_values("time", kind="stable")
 
 
+def with_outage(log, *tags):
+    is_out = log["time"].dt.minute.between(15, 30) & (log["tag"].isin(tags) if tags else True)
+    return log.drop(columns="quality").assign(
+        value=log["value"].mask(is_out, 0), jakość=np.where(is_out, "zła", "dobra")
+    )
+
+
 LOGS = {
     "in order": ("even", troubled),
     "newest first": ("even", lambda: troubled()[::-1]),
@@ -85,6 +92,8 @@ LOGS = {
         "even",
         lambda: by_tag(troubled()).assign(quality=lambda log: 192 * ~log["time"].dt.minute.between(15, 30)),
     ),
+    "a long outage in another language": ("even", lambda: with_outage(by_tag(troubled()))),
+    "a sensor drops out": ("even", lambda: with_outage(by_tag(troubled()), "flow").query("jakość == 'dobra'")),
     "machines in tags": ("tagged", lambda: with_machines_in_tags(two_machines())),
     "written on change": ("on change", lambda: on_change(troubled())),
     "no times": ("untimed", lambda: troubled().drop(columns="time")),

@@ -25,7 +25,7 @@ from fog_learning.data.series import long_table
 from fog_learning.data.series.column_matching import ColumnMatcher, split_tag, split_tags
 from fog_learning.data.series.layout import LongLayout, find_layout, is_written_on_change, joined, names_tags
 from fog_learning.data.series.long_table import LongColumns, MixedValues, Readings
-from fog_learning.data.series.quality import bad_readings, bad_wide_readings, quality_columns, without
+from fog_learning.data.series.quality import MarkTallies, bad_readings, bad_wide_readings, quality_columns, without
 from fog_learning.data.series.resampled_table import lost_row_warnings, resample_table
 from fog_learning.data.series.time_column import (
     check_not_ambiguous_digits,
@@ -56,6 +56,10 @@ from fog_learning.data.tables.reader.field_values import BOOLEANS
 
 Array = np.ndarray[Any, Any]
 Purpose = Literal["training", "testing", "prediction"]
+
+
+class NoUsableRowsError(DataError):
+    pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +98,15 @@ def open_series(files: Sequence[Path], options: LoadOptions, windowing: Windowin
 
 
 def read_open_series(
-    source: TableFiles, options: LoadOptions, windowing: Windowing, purpose: Purpose, keeps_missing: bool = False
+    source: TableFiles,
+    options: LoadOptions,
+    windowing: Windowing,
+    purpose: Purpose,
+    keeps_missing: bool = False,
+    tallies: MarkTallies | None = None,
 ) -> SeriesColumns:
     """Do as `read_series`. With `keeps_missing`, a missing value leaves no gap, and some features may be absent."""
-    return _SeriesReader(source, options, windowing, purpose, keeps_missing).read()
+    return _SeriesReader(source, options, windowing, purpose, keeps_missing).read(tallies)
 
 
 def _expected_names(options: LoadOptions, windowing: Windowing) -> list[str]:
@@ -141,7 +150,7 @@ class _SeriesReader:
             pair = [self.positions[windowing.time], self.positions[self.time_partner]]
             self.conventions = with_order_of_dates(self.source, pair, self.conventions)
 
-    def read(self) -> SeriesColumns:
+    def read(self, tallies: MarkTallies | None) -> SeriesColumns:
         ordering_names = (self.windowing.time, self.time_partner, self.windowing.group)
         free_positions = {name: position for name, position in self.positions.items() if name not in ordering_names}
         layout = None
@@ -150,9 +159,9 @@ class _SeriesReader:
                 self.source, free_positions, self.options, self.windowing, self._by_shape
             )
         if layout is not None:
-            return self._read_long(layout)
+            return self._read_long(layout, tallies)
         self.positions |= {feature: free_positions[name] for name, feature in self._matches(free_positions).items()}
-        return self._read_wide(list(free_positions))
+        return self._read_wide(list(free_positions), tallies)
 
     def _by_shape(self, names: list[str]) -> LongLayout | None:
         sample = self.source.sample()[0] if self.source.is_large() else self.source
@@ -206,7 +215,7 @@ class _SeriesReader:
 
     # -- wide tables ---------------------------------------------------------------------------
 
-    def _read_wide(self, names: list[str]) -> SeriesColumns:
+    def _read_wide(self, names: list[str], tallies: MarkTallies | None) -> SeriesColumns:
         tags = self._split_tags(names, is_wide=True) if self.options.features else {}
         features = self._choose_features(names, self.positions | dict.fromkeys(name for _, name in tags.values()))
         features = tuple(tags) or features
@@ -219,7 +228,7 @@ class _SeriesReader:
         bad: dict[str, Array] = {}
         qualities = []
         for mark, quantities in marks.items():
-            is_bad = bad_wide_readings(mark, columns[mark], [columns[name] for name in quantities], series)
+            is_bad = bad_wide_readings(mark, marks, columns, series, tallies)
             if is_bad.any():
                 bad |= {name: bad.get(name, False) | is_bad for name in quantities}
                 qualities.append(mark)
@@ -256,7 +265,7 @@ class _SeriesReader:
 
     # -- long tables ---------------------------------------------------------------------------
 
-    def _read_long(self, layout: LongColumns) -> SeriesColumns:
+    def _read_long(self, layout: LongColumns, tallies: MarkTallies | None) -> SeriesColumns:
         if self.options.private and not self.options.features:
             raise DataError(
                 public(
@@ -286,7 +295,7 @@ class _SeriesReader:
                     f"{format_column_names(remarks)}; list the quantities in data.features to keep one"
                 )
             rows_by_name = {name: rows for name, rows in rows_by_name.items() if name not in remarks}
-        values, qualities = self._good_values(table, layout, columns)
+        values, qualities = self._good_values(table, layout, columns, tallies)
         rows_by_name = self._under_the_jobs_names(rows_by_name)
         if pairs := self._split_tags(rows_by_name):
             rows_by_name, group = long_table.by_machine(rows_by_name, pairs, table.rows)
@@ -323,7 +332,7 @@ class _SeriesReader:
         return self._resample(table, time, group, readings, features, is_marked, dict.fromkeys(features, values.is_bad))
 
     def _good_values(
-        self, table: Table, layout: LongColumns, columns: Mapping[str, Column]
+        self, table: Table, layout: LongColumns, columns: Mapping[str, Column], tallies: MarkTallies | None
     ) -> tuple[MixedValues, list[str]]:
         """Return the values without those of bad quality, and the columns that have marked some."""
         column = columns[layout.value]
@@ -334,7 +343,7 @@ class _SeriesReader:
         if not names:
             return values, []
         series = joined(columns[name].values for name in (self.windowing.group, *layout.quantity) if name)
-        masks = {name: bad_readings(name, columns[name], values.numbers, series) for name in names}
+        masks = {name: bad_readings(name, columns[name], values.numbers, series, tallies) for name in names}
         qualities = [name for name in names if masks[name].any()]
         values.leave_out(np.logical_or.reduce([*masks.values()]))
         self._note_qualities(qualities)
@@ -574,7 +583,9 @@ class _SeriesReader:
             if is_marked.any():  # infinity spreads to each row in which the reading is averaged or held
                 column = Column("number", np.where(is_marked[found.rows], np.inf, column.values))
             cleaned[name] = Readings(found.rows, column)
-        resampled = resample_table(self.location, table, time, group, cleaned, len(features), self.windowing, bad)
+        resampled = resample_table(
+            self.location, table, time, group, cleaned, len(features), self.windowing, bad, self.keeps_missing
+        )
         self.windowing = self.windowing.with_period(resampled.period)
         if self.purpose != "prediction":
             lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)
@@ -624,7 +635,7 @@ class _SeriesReader:
             remedy = "give rows with all values"
             if self.purpose != "prediction":
                 remedy = "leave the empty columns out with data.ignore"
-            raise DataError(
+            raise NoUsableRowsError(
                 f"{self.location}: each of its {table.rows} rows lacks a value{empty and f' (empty: {empty})'}; {remedy}",
                 "every row lacks a value; leave the empty columns out with data.ignore",
             )

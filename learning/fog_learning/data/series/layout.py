@@ -18,7 +18,7 @@ import numpy as np
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
 from fog_learning.data.base import DataError
-from fog_learning.data.series.column_matching import are_numbered
+from fog_learning.data.series.column_matching import are_numbered, split_tags
 from fog_learning.data.series.quality import MAX_MARKS, bad_readings, names_quality
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles
@@ -30,6 +30,7 @@ MAX_REPEATED_SHARE: Final = 0.05
 _MAX_COLUMNS: Final = 32
 _EXAMINED_RUNS, _RUN_ROWS = 20, 1000
 _TAG_NAME: Final = re.compile(r"\b(tag|var|point|node ?id|signal|kanal|mess(stelle|punkt|gr))")
+_PLACE_NAME: Final = re.compile(r"room|raum|site|location|(stand)?ort|zone|lini?e|anlage|maschine|building|floor|city")
 _VALUE_NAME: Final = re.compile(r"(value|val|wert)$")
 _BOOKKEEPING_NAME: Final = re.compile(r"milli.*|ms|msec|table")
 """FactoryTalk keeps the milliseconds apart, and InfluxDB numbers its series as tables."""
@@ -151,14 +152,14 @@ def _levels_differ(values: Array, names: Array) -> bool:
 
 def _are_quantities(name: str, value: str, tags: Collection[str], levels_differ: bool, has_marks: bool) -> bool:
     """Whether the names are different quantities, rather than machines with the same one."""
-    if suggests_measurement(split_words(value)):
+    if suggests_measurement(split_words(value)) or _PLACE_NAME.fullmatch(split_words(name)):
         return False
     is_tag = names_tags(name)
     is_value = bool(value_column([value]) or _VALUE_NAME.search(split_words(value)))
     if are_numbered(tags):
         return is_tag and (levels_differ or has_marks)
     measured = sum(suggests_measurement(split_words(tag)) for tag in tags)
-    return levels_differ or 2 * measured > len(tags) or (is_tag and (is_value or has_marks))
+    return levels_differ or 2 * measured > len(tags) or bool(split_tags(tags)) or (is_tag and (is_value or has_marks))
 
 
 def as_numbers(column: Column) -> Array | None:

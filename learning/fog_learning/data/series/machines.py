@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from fog_common.disclosure import public
 from fog_common.wire.data.name_words import names_recordings, split_words
 from fog_common.wire.data.recorded_tables import is_recorded_table, machine_of_series
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key
-from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
+from fog_learning.data.series.columns import NoUsableRowsError, Purpose, SeriesColumns, open_series, read_open_series
+from fog_learning.data.series.quality import MAX_MARKS, MarkTallies
 from fog_learning.data.tables.dataset import table_conventions
 from fog_learning.data.tables.long_layout import quantity_columns
 from fog_learning.data.tables.reader import TableFiles
@@ -90,8 +94,15 @@ class MachineReader:
     def __init__(self, files: Sequence[Path], options: LoadOptions) -> None:
         assert options.windows is not None
         source = open_series(files, options, options.windows)
-        self._parts = source.parts() if source.is_large() and _is_log(source, options) else iter([source])
-        self.first = read_open_series(next(self._parts), options, options.windows, "training", keeps_missing=True)
+        is_in_parts = source.is_large() and _is_log(source, options)
+        self._parts = source.parts() if is_in_parts else iter([source])
+        self._read = partial(read_open_series, keeps_missing=True, tallies=(tallies := MarkTallies()))
+        if is_in_parts and _may_have_marks(source, options.windows):
+            with suppress(DataError):  # a part will show the fault
+                sample, rows = source.sample()
+                self._read(sample, options, options.windows, "training")
+                tallies.scale_to(rows)
+        self.first = self._next_part(options, options.windows, "training")
         self.later_warnings: list[str] = []
         """Those of the further parts, once `groups` has read them."""
         self.features = options.features or tuple(self.first.features)
@@ -111,10 +122,27 @@ class MachineReader:
                     held[found.group] = found.values[-1].copy()
                 yield found if windowing.time else found._replace(times=found.times + earlier_rows)
             earlier_rows += columns.rows
-            if (part := next(self._parts, None)) is None:
+            try:
+                columns = self._next_part(self._options, windowing, "testing")
+            except NoUsableRowsError:
                 return
-            columns = read_open_series(part, self._options, windowing, "testing", keeps_missing=True)
             self.later_warnings += columns.warnings
+
+    def _next_part(self, options: LoadOptions, windowing: Windowing, purpose: Purpose) -> SeriesColumns:
+        """Read the next part that does not lie within an outage."""
+        failure = NoUsableRowsError(public("the table has no rows"))
+        for part in self._parts:
+            try:
+                return self._read(part, options, windowing, purpose)
+            except NoUsableRowsError as error:
+                failure = error
+        raise failure
+
+
+def _may_have_marks(source: TableFiles, windowing: Windowing) -> bool:
+    naming = (windowing.group, *(windowing.quantity or quantity_columns(source.names)[:1]))
+    others = [position for position, name in enumerate(source.names) if name not in naming]
+    return not is_recorded_table(source.names) and any(len({*each}) <= MAX_MARKS for each in source.first_texts(others))
 
 
 def _is_log(source: TableFiles, options: LoadOptions) -> bool:

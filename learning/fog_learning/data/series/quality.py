@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.name_words import may_mark_faults, names_series, names_state, split_words
+from fog_common.wire.data.name_words import (
+    may_mark_faults,
+    names_series,
+    names_state,
+    split_words,
+    suggests_measurement,
+    suggests_setting,
+)
 from fog_common.wire.data.readings import FLAG_KEYS, OPC_DA_GOOD, is_bad_mark
 from fog_learning.data.tables.reader import Column
 
 Array = np.ndarray[Any, Any]
+Mark = str | int
 
 MAX_MARKS: Final = 20
 _QUALITY: Final = re.compile(
@@ -30,21 +38,49 @@ def names_quality(name: str) -> bool:
     return _QUALITY.search(split_words(name)) is not None
 
 
-def bad_readings(name: str, marks: Column, values: Array, series: Array) -> Array:
-    """Return the mask of the readings that a column marks as bad, if it is a column of quality at all.
+class MarkTallies(dict[str, dict[Mark, Array]]):
+    """Counts the rows under each mark of each column, and those with living readings.
 
-    A mark is bad if the rules for live sensors say so. In any language, it is also bad if the readings under it are
+    The parts of a long log share their counts, because a part may lie within an outage.
+    """
+
+    def add(self, name: str, marks: Column, is_alive: Array) -> Array | None:
+        """Return the number of each row's mark in `self[name]`, or None if the column holds no marks."""
+        distinct, codes = np.unique(np.where(marks.missing, np.inf, marks.values), return_inverse=True)
+        if marks.kind == "time" or len(distinct) > MAX_MARKS or (np.floor(distinct) != distinct).any():
+            return None
+        tally = self.setdefault(name, {})
+        found = [_mark(marks, value) for value in distinct.tolist()]
+        for mark, counts in zip(found, np.c_[np.bincount(codes), np.bincount(codes, is_alive)], strict=True):
+            tally[mark] = tally.get(mark, 0) + counts
+        return np.array([[*tally].index(mark) for mark in found])[codes] if 1 < len(tally) <= MAX_MARKS else None
+
+    def scale_to(self, rows: int) -> None:
+        """Let the counts of a sample outweigh all parts of the log. A rare mark is left to the parts that have it."""
+        for name, tally in self.items():
+            sampled = sum(counts[0] for counts in tally.values())
+            self[name] = {
+                mark: counts * 10 * rows / sampled for mark, counts in tally.items() if counts[0] > sampled / 100
+            }
+
+
+def bad_readings(name: str, marks: Column, values: Array, series: Array, tallies: MarkTallies | None = None) -> Array:
+    """Return the mask of the readings that a column marks as bad, if it is a column of quality at all."""
+    tallies = MarkTallies() if tallies is None else tallies
+    codes = tallies.add(name, marks, _is_alive(values, series))
+    return np.zeros(len(values), bool) if codes is None else np.asarray(_bad_marks(name, tallies[name])[codes])
+
+
+def _bad_marks(name: str, tally: Mapping[Mark, Array]) -> Array:
+    """A mark is bad if the rules for live sensors say so. In any language, it is also bad if the readings under it are
     dead, which means missing, zero or frozen, while they live under the usual mark.
     """
     words = split_words(name)
     is_named = names_quality(name)
-    distinct, codes = np.unique(np.where(marks.missing, np.inf, marks.values), return_inverse=True)
-    is_other = not is_named and (names_series(words) or names_state(words))
-    if is_other or marks.kind == "time" or not 1 < len(distinct) <= MAX_MARKS or (np.floor(distinct) != distinct).any():
-        return np.zeros(len(values), bool)
-    found = [_mark(marks, value) for value in distinct.tolist()]
-    counts, alive = np.bincount(codes), np.bincount(codes, _is_alive(values, series))
-    usual = int(np.argmax(alive + counts / len(codes)))
+    if not is_named and (names_series(words) or names_state(words) or suggests_setting(words.rpartition(" ")[2])):
+        return np.zeros(len(tally), bool)
+    found, (counts, alive) = [*tally], np.transpose([*tally.values()])
+    usual = int(np.argmax(alive + counts / counts.sum()))
     code = OPC_DA_GOOD if OPC_DA_GOOD in found and is_named else found[usual]
     key = next((word for word in words.split() if word in FLAG_KEYS), "quality" if is_named else "status")
     if not is_named and code == OPC_DA_GOOD and not all(mark in _OPC_DA_CODES for mark in found):  # a setpoint
@@ -52,13 +88,13 @@ def bad_readings(name: str, marks: Column, values: Array, series: Array) -> Arra
     is_bad = np.array([is_bad_mark(key, mark, code if isinstance(code, int) else None) for mark in found])
     is_other_code = is_bad[usual] and not _STATUS.search(words)  # order numbers are as large as the bad codes of OPC UA
     is_bad &= is_named or not (may_mark_faults(words) or is_other_code)
-    if (is_named or counts[usual] > 0.6 * len(codes)) and not is_bad[usual] and alive[usual] > 0.3 * counts[usual]:
+    if (is_named or counts[usual] > 0.6 * counts.sum()) and not is_bad[usual] and alive[usual] > 0.3 * counts[usual]:
         is_state = np.array([names_state(split_words(str(mark))) for mark in found])
         is_bad |= (alive <= 0.1 * counts) & ~is_state
-    return np.asarray(is_bad[codes])
+    return is_bad
 
 
-def _mark(marks: Column, value: float) -> str | int:
+def _mark(marks: Column, value: float) -> Mark:
     if value == np.inf:
         return ""
     if marks.kind != "word":
@@ -89,26 +125,38 @@ def _stem(name: str) -> str:
     return _NOT_THE_QUANTITY.sub("", re.sub(r"(\d+)", r" \1", split_words(name))).replace(" ", "")
 
 
-def bad_wide_readings(name: str, marks: Column, quantities: Sequence[Column], series: Array) -> Array:
-    """Do as `bad_readings` for one of `quality_columns`.
+def bad_wide_readings(
+    name: str,
+    marked: Mapping[str, list[str]],
+    columns: Mapping[str, Column],
+    series: Array,
+    tallies: MarkTallies | None = None,
+) -> Array:
+    """Do as `bad_readings` for one of the columns that `quality_columns` has found.
 
-    A `quality` or `status` of the whole row may be that of a product or a machine, and `Q1` a flow. So unless it holds
-    the codes of OPC, such a column counts only if the readings are dead under it. They are also dead while a machine
-    stands, so then the name must speak of quality too. A column with many other numbers is a grade or a count.
+    A `quality` or `status` of the whole row may be that of a product or a machine, as may a single `weld_quality`, and
+    `Q1` may be a flow. So unless it holds the codes of OPC, such a column counts only if the readings are dead under
+    it. They are also dead while a machine stands, so then the name must speak of quality too. A column with many other
+    numbers is a grade or a count.
     """
-    is_bad = np.logical_or.reduce([bad_readings(name, marks, each.values, series) for each in quantities])
-    if not is_bad.any():
-        return np.asarray(is_bad)
-    is_attached = _stem(name) != "" and not _stem(name).isdigit()
-    found = [_mark(marks, value) for value in np.unique(marks.values[~marks.missing]).tolist()]
+    tallies = MarkTallies() if tallies is None else tallies
+    keys = {f"{name} {each}": columns[each].values for each in marked[name]}
+    numbers, *_ = (tallies.add(key, columns[name], _is_alive(values, series)) for key, values in keys.items())
+    if numbers is None:
+        return np.zeros(len(series), bool)
+    own = [tallies[key] for key in keys]
+    is_bad = np.logical_or.reduce([_bad_marks(name, tally) for tally in own])
+    words, found = split_words(name), [*own[0]]
+    is_of_sensor = len(marked) > 1 or suggests_measurement(words) or not FLAG_KEYS.isdisjoint(words.split())
+    is_attached = is_of_sensor and _stem(name) != "" and not _stem(name).isdigit()
     codes = [mark for mark in found if type(mark) is int]
     is_opc_da = OPC_DA_GOOD in codes and (names_quality(name) or _OPC_DA_CODES.issuperset(codes))
-    if is_opc_da or any(is_bad_mark("status", mark) for mark in (found if is_attached else codes)):
-        return np.asarray(is_bad)
-    is_dead = all(_is_alive(each.values, series)[is_bad].mean() <= 0.1 for each in quantities)
-    is_mark = (is_attached or is_dead) if names_quality(name) else is_dead and split_words(name).endswith(" ok")
-    is_graded = len(codes) > 3 and max(codes) < 128
-    return np.asarray(is_bad & (is_mark and not is_graded))
+    if not (is_opc_da or any(is_bad_mark("status", mark) for mark in (found if is_attached else codes))):
+        totals = (np.array([*tally.values()])[is_bad].sum(0) for tally in own)
+        is_dead = all(alive <= 0.1 * count for count, alive in totals)
+        is_mark = (is_attached or is_dead) if names_quality(name) else is_dead and words.endswith(" ok")
+        is_bad &= is_mark and not (len(codes) > 3 and max(codes) < 128)
+    return np.asarray(is_bad[numbers])
 
 
 def _is_alive(values: Array, series: Array) -> Array:

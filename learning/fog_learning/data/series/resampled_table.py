@@ -12,7 +12,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
-from fog_learning.data.series.resampling import resample_series
+from fog_learning.data.series.resampling import overdue_rows, resample_series
 from fog_learning.data.series.timeline import (
     HOUR_S,
     format_duration,
@@ -68,11 +68,13 @@ def resample_table(
     features: int,
     windowing: Windowing,
     bad: Mapping[str, Array],
+    keeps_missing: bool,
 ) -> ResampledTable:
     """Resample the `readings`, of which the first `features` are averaged and a further one is the label.
 
     Without `windowing.period`, the period is that of the quantity with the most readings, rounded. `bad` has the mask of
-    the table's rows in which a quantity is missing because of its quality.
+    the table's rows in which a quantity is missing because of its quality. With `keeps_missing`, so is one that is
+    overdue, unless the job says that readings may pause.
 
     Raises:
         DataError: The period cannot be measured, or the rows would not fit into memory.
@@ -102,7 +104,8 @@ def resample_table(
     readings |= {
         name: _with_outages(timeline, readings[name], mask, period) for name, mask in bad.items() if mask.any()
     }
-    ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
+    finds_overdue = keeps_missing and not (windowing.gap or windowing.changes_only)
+    ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap, finds_overdue)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
     notes = [
@@ -174,7 +177,7 @@ def _check_size(location: object, timeline: _Timeline, rows: Array, period: floa
 
 
 def _resample(
-    timeline: _Timeline, readings: list[Readings], features: int, period: float, gap: float
+    timeline: _Timeline, readings: list[Readings], features: int, period: float, gap: float, finds_overdue: bool
 ) -> tuple[Array, Array, Array]:
     """Return each new row's multiple of the period, its group, and its values."""
     ordered = []
@@ -190,6 +193,8 @@ def _resample(
             of_group = slice(*np.searchsorted(groups, [group, group + 1]))
             quantities.append((times[of_group], values[of_group]))
         ticks, row_values = resample_series(quantities, features, period, gap)
+        for column, quantity in zip(row_values.T, quantities[: features * finds_overdue], strict=False):
+            column[overdue_rows(ticks, *quantity, period) & np.isfinite(column)] = np.nan
         parts.append((ticks, np.full(len(ticks), group), row_values))
     ticks, groups, row_values = map(np.concatenate, zip(*parts, strict=True))
     return ticks, groups, row_values

@@ -21,6 +21,8 @@ Array = np.ndarray[Any, Any]
 
 _TOLERANCE: Final = 1e-3
 """A time that is late by this share of a period still counts as punctual, since timestamps are rounded."""
+RHYTHM_READINGS: Final = 60
+"""So many readings show whether a quantity follows a timer."""
 
 
 class Row(NamedTuple):
@@ -135,6 +137,23 @@ def resample_series(
     for index, (times, values) in enumerate(quantities):
         rows[:, index] = _values_at(ticks, times, values, period, gap, averages=index < features)
     return ticks, rows
+
+
+def overdue_rows(ticks: Array, times: Array, values: Array, period: float) -> Array:
+    """Return the mask of the rows in which a quantity that follows a timer has missed two readings or more.
+
+    A sensor that reports only changes is regular too, while it rises to its set point or until it falls to 0.
+    """
+    times, values = times[np.isfinite(values)], values[np.isfinite(values)]
+    if len(times) <= RHYTHM_READINGS:
+        return np.zeros(len(ticks), bool)
+    pauses, steps = np.diff(times), np.diff(values)
+    shorter = np.minimum(pauses[1:], pauses[:-1])
+    signs = np.stack([abs(np.diff(pauses)) < 0.2 * shorter, steps[1:] * steps[:-1] <= 0]).cumsum(1)
+    signs[:, RHYTHM_READINGS:] -= signs[:, :-RHYTHM_READINGS].copy()
+    has_timer = (signs[0] > 0.8 * RHYTHM_READINGS) & (signs[1] > 0.1 * RHYTHM_READINGS) & (values[2:] != 0)
+    due = np.where(has_timer, times[2:] + 2.5 * np.maximum(shorter, period), inf)
+    return np.asarray(ticks * period > np.append(inf, due)[_ticks_of(times[2:], period).searchsorted(ticks, "right")])
 
 
 def _ticks_of(times: Array, period: float) -> Array:

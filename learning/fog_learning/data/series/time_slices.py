@@ -23,7 +23,8 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.series.columns import SeriesColumns, read_open_series
 from fog_learning.data.series.machines import Array, GroupRows, rows_by_group
-from fog_learning.data.series.quality import MAX_MARKS
+from fog_learning.data.series.quality import MAX_MARKS, MarkTallies
+from fog_learning.data.series.resampling import RHYTHM_READINGS
 from fog_learning.data.series.time_column import numbers_as_times
 from fog_learning.data.series.timeline import is_night_of_change
 from fog_learning.data.tables.column_roles import all_column_positions
@@ -137,7 +138,9 @@ def time_slices(
         total, size = texts.starts[-1], max(1, SLICE_VALUES // (len(source.names) + 4))
         spread = np.add.outer(np.linspace(0, total - 2000, 8, dtype=int), np.arange(2000))
         sample = texts.take(np.unique(spread.clip(0, total - 1)))
-        settled = read_open_series(sample, options, windowing, "prediction", keeps_missing=True)
+        read = partial(read_open_series, purpose="prediction", keeps_missing=True, tallies=(tallies := MarkTallies()))
+        settled = read(sample, options, windowing)
+        tallies.scale_to(total)
         windowing, conventions = settled.windowing, options.conventions or TableConventions()
         times_of = partial(_times, windowing=windowing, conventions=conventions) if windowing.time else None
         order = _TimeOrder(texts, shelf, times_of, max(1, size // 64))
@@ -152,7 +155,7 @@ def time_slices(
             new_rows, new_times = order.between(start, end)
             rows, index = np.unique(np.append(rows, new_rows), return_index=True)
             part, times = texts.take(rows), np.append(times, new_times)[index]
-            columns = read_open_series(part, options, windowing, "prediction", keeps_missing=True)
+            columns = read(part, options, windowing)
             added = []
             for found in rows_by_group(columns, options.features):
                 if not windowing.time:
@@ -170,13 +173,13 @@ def time_slices(
             )
             yield replace(columns, rows=count), added
             keys = [column.values for column in part.read(dict.fromkeys(naming, "word")).columns.values()]
-            is_kept = _latest(times, keys, reach)
+            is_kept = _latest(times, keys, reach, (RHYTHM_READINGS + 2) * windowing.resampled)
             if windowing.changes_only and not windowing.quantity:  # an empty field is no reading
                 for column in part.read(dict.fromkeys(range(len(part.names))), conventions).columns.values():
                     is_kept |= _latest(times, [*keys, column.missing], 0)
             for column in part.read(dict.fromkeys(marks, "word")).columns.values():
-                if len(column.words) <= MAX_MARKS:  # a bad quality shows only beside a good one
-                    is_kept |= _latest(times, [column.values], 0)
+                if len(column.words) <= MAX_MARKS:  # an outage begins after a good reading
+                    is_kept |= _latest(times, [*keys, column.values], 0)
             rows, times, start, done = rows[is_kept], times[is_kept], end, done + len(new_rows)
             report((total + 3 * done) // 4, total)
 
@@ -225,12 +228,13 @@ def _times(part: TableFiles, windowing: Windowing, conventions: TableConventions
     return np.asarray(np.sum([numbers_as_times(column, windowing)[0].values for column in columns], 0))
 
 
-def _latest(times: Array, keys: list[Array], reach: float) -> Array:
-    """Among the rows with the same keys, choose those within `reach` of the last one, and the row before them."""
+def _latest(times: Array, keys: list[Array], reach: float, count: int = 0) -> Array:
+    """Among the rows with the same keys, choose the last, `count` before it, and those from just beyond `reach` on."""
     order = np.lexsort([times, *keys])
     is_last = np.append(np.any([np.diff(key[order]) for key in keys or [0 * order]], 0), True)
     times = times[order]
-    is_recent = times > times[is_last][is_last.cumsum() - is_last] - reach
+    last = np.flatnonzero(is_last)[is_last.cumsum() - is_last]
+    is_recent = times > times[last] - reach
     is_kept = np.empty_like(is_last)
-    is_kept[order] = is_last | np.roll(is_recent, -1)
+    is_kept[order] = (last - np.arange(len(last)) <= count) | np.roll(is_recent, -1)
     return is_kept

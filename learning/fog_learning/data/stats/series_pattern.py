@@ -198,11 +198,7 @@ def _steady_times(source: DatasetColumns, clock: Column, quantity: Array) -> Arr
 def _qualities(columns: Mapping[str, Column], series: Array) -> tuple[str, ...]:
     """Return the columns of a wide table that mark some readings as bad."""
     marks = quality_columns([*columns], {name for name, column in columns.items() if column.kind == "number"})
-    return tuple(
-        name
-        for name, marked in marks.items()
-        if bad_wide_readings(name, columns[name], [columns[each] for each in marked], series).any()
-    )
+    return tuple(name for name in marks if bad_wide_readings(name, marks, columns, series).any())
 
 
 def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...], direction: slice) -> tuple[str, ...]:
