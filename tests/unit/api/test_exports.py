@@ -356,7 +356,7 @@ def test_a_reading_that_comes_to_rest_is_held(tmp_path, readings):
         assert {*columns.features["valve"].values[99:]} == {readings[-1]}
 
 
-@pytest.mark.parametrize("outage", [range(70), range(92), range(80, 150)])
+@pytest.mark.parametrize("outage", [range(50), range(62), range(80, 150)])
 @pytest.mark.parametrize(("name", "good", "bad"), [("quality", 192, 0), ("jakość", "dobra", "zła")])
 def test_training_knows_the_marks_in_a_part_that_lies_within_an_outage(tmp_path, monkeypatch, name, good, bad, outage):
     monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
@@ -365,8 +365,8 @@ def test_training_knows_the_marks_in_a_part_that_lies_within_an_outage(tmp_path,
         for at in range(MINUTES)
         for tag in LEVELS
     ]
-    files = [tmp_path / f"{part}.csv" for part in range(3)]
-    for file, part in zip(files, (lines[:270], lines[270:420], lines[420:]), strict=True):
+    files = [tmp_path / f"{part}.csv" for part in range(4)]
+    for file, part in zip(files, (lines[:180], lines[180:270], lines[270:420], lines[420:]), strict=True):
         file.write_text("\n".join([f"time,tag,value,{name}", *part, ""]))
     reader = MachineReader(files, LoadOptions(labelled=False, windows=Windowing(10, 1, "time")))
     values = np.concatenate([rows.values[:, reader.features.index("FT1")] for rows in reader.groups()])

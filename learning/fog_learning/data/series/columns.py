@@ -346,6 +346,9 @@ class _SeriesReader:
         masks = {name: bad_readings(name, columns[name], values.numbers, series, tallies) for name in names}
         qualities = [name for name in names if masks[name].any()]
         values.leave_out(np.logical_or.reduce([*masks.values()]))
+        if values.is_bad.all():
+            reason = "every reading is marked as bad; export a time in which the sensors worked"
+            raise NoUsableRowsError(f"{self.location}: {reason}", reason)
         self._note_qualities(qualities)
         return values, qualities
 
