@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
@@ -117,7 +117,7 @@ class Throttle(Struct, frozen=True, tag="throttle"):
     """Tells a worker to train for only the fraction `duty` of the time."""
 
     duty: float = 1.0
-    reason: str = field(default="", name="why")
+    reason: str = ""
 
 
 class LinkLimits(Struct, frozen=True, tag="link"):

@@ -17,7 +17,7 @@ from itertools import islice, pairwise
 from statistics import median
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.bus.base import Bus, BusEvent, Connected, OnEvent, Received
 from fog_common.runtime.checkpoints.index import CheckpointIndex
@@ -50,7 +50,7 @@ class _ProbeMessage(Struct, frozen=True, tag="Ball"):
 class _EchoMachine(Machine):
     """A task that runs an op for each message it receives, and sends the result back to its peer."""
 
-    peer_task: str = field(name="other")
+    peer_task: str
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:

@@ -2,8 +2,6 @@
 
 A *host* runs the tasks of one job on one node. It does no I/O. Its *shell*, which is the worker process or the
 simulator, does that on its behalf. Tensors appear only as refs.
-
-The `tag=` and `name=` strings are the names on the wire.
 """
 
 from __future__ import annotations
@@ -11,7 +9,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord, check_blob_names
 from fog_common.runtime.machine import Blob, Handle, Metrics, Ref, RoundRecord, Tag
@@ -51,12 +49,12 @@ class Compute(Struct, frozen=True):
     """The task's own identifier for this run of the op, which comes back to it with the outcome."""
     op: str
     refs: dict[str, Ref]
-    params: dict[str, float | int | str] = field(name="numbers")
+    params: dict[str, float | int | str]
     into: dict[str, Handle]
     """The handles that receive outputs, by the output's name."""
     argument: Any = None
     """A message that the op takes as a further input (see `RunOpWithArgument`)."""
-    concurrent: bool = field(default=False, name="aside")
+    concurrent: bool = False
     """Whether the op may run in parallel with ordinary ops."""
 
 
@@ -75,7 +73,7 @@ class Persist(Struct, frozen=True):
 
     record: CheckpointRecord
     replica: bool = False
-    is_rewrite: bool = field(default=False, name="again")
+    is_rewrite: bool = False
 
 
 class SubscribeBroadcasts(Struct, frozen=True):
@@ -115,8 +113,8 @@ class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
 
     record: CheckpointRecord
     more: bool = False
-    base_label: CheckpointLabel = field(default=-1, name="base")
-    delta: bytes = field(default=b"", name="packed")
+    base_label: CheckpointLabel = -1
+    delta: bytes = b""
     """The checkpoint, compressed against the receiver's replica with the label `base_label` (see `replicas.deltas`). If
     this is set, `record` is a stub that only identifies the checkpoint.
     """
@@ -156,15 +154,13 @@ class Result(Struct, frozen=True, tag="Result"):
 
     job: ShortStr
     task: Task
-    metrics: Metrics = field(name="numbers")
+    metrics: Metrics
     refs: ItemsBy[ShortStr, Blob]
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=1 << 20)] = ()
     """The completed rounds that the coordinator has not acknowledged."""
-    reason: Text = field(default="", name="why")
+    reason: Text = ""
     """Why the job failed. It is empty if the job succeeded."""
-    personalised_models: FleetItemsBy[SlotNumber, Blob | MissingModelReason] | UnsetType = field(
-        default=UNSET, name="own"
-    )
+    personalised_models: FleetItemsBy[SlotNumber, Blob | MissingModelReason] | UnsetType = UNSET
     """For each slot, its personalised model, which also travels with the message, or the reason why it is missing.
     """
 

@@ -46,7 +46,7 @@ from __future__ import annotations
 
 from typing import Any, Final, Literal
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.compat.backports import Self
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
@@ -356,7 +356,7 @@ class RunOpWithArgument(RunOp, frozen=True, tag="RunOn"):
     """
 
     argument: Any = None
-    concurrent: bool = field(default=False, name="aside")
+    concurrent: bool = False
     """Whether the op runs in parallel with ordinary ops. Concurrent ops still run in order among themselves."""
 
 

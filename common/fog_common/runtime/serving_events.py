@@ -1,14 +1,13 @@
 """The additional events and commands of a task that serves a model for inference (ADR 32).
 
-The host delivers the events and performs the commands. A serving task takes no checkpoints. The `tag=` and `name=`
-strings are the names in the encoded form.
+The host delivers the events and performs the commands. A serving task takes no checkpoints.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.wire.serving.deployment import Deployment, Signature
 
@@ -22,7 +21,7 @@ class Deployed(Struct, frozen=True, tag="Deployed"):
 class RequestReceived(Struct, frozen=True, tag="Requested", gc=False):
     """Event for a request that entered at this node. It needs exactly one `Respond` with the same `request_id`."""
 
-    request_id: int = field(name="ticket")
+    request_id: int
     message: Any
     user: str = ""
     """The device (an MQTT client) that sent the request. It is empty for an HTTP client."""
@@ -38,7 +37,7 @@ class Respond(Struct, frozen=True, tag="Respond", gc=False):
     `message` is None if no task could reply.
     """
 
-    request_id: int = field(name="ticket")
+    request_id: int
     message: Any
 
 
@@ -49,10 +48,10 @@ class ServedVersions(Struct, frozen=True, tag="Offering"):
     """
 
     model: str = ""
-    default_version: int = field(default=0, name="answering")
+    default_version: int = 0
     """The version for requests that name none, or 0 if the task is not ready."""
     signatures: dict[int, Signature] = {}
     """The signature (inputs and outputs) of each loaded version."""
-    max_request_bytes: int = field(default=0, name="request_bytes")
-    loading_finished: bool = field(default=False, name="settled")
+    max_request_bytes: int = 0
+    loading_finished: bool = False
     """Whether every version of the deployment has either loaded or failed."""

@@ -1,13 +1,13 @@
 """The control messages with which the coordinator reads a worker's or an agent's log, one chunk per query.
 
-An agent never sends a log without being asked. `field(name=…)` and `tag` give the names on the wire.
+An agent never sends a log without being asked.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
 from fog_common.wire.security.signatures import SealedEnvelope
@@ -41,7 +41,7 @@ class LogReader(Struct, frozen=True):
 class LogQuery(Struct, frozen=True, tag="LogQuery"):
     """The coordinator's request to an agent for log lines. It is sent again if lost, and answered each time."""
 
-    request_id: ShortStr = field(name="ticket")
+    request_id: ShortStr
     job: IdOrNone
     """The job whose worker's log is wanted, or '' for the agent's own log."""
     lines: LineCount = 100
@@ -58,12 +58,12 @@ class LogChunk(Struct, frozen=True, tag="LogPiece"):
     """
 
     node: Id
-    request_id: ShortStr = field(name="ticket")
+    request_id: ShortStr
     text: Annotated[bytes, Meta(max_length=MAX_LOG_CHUNK_BYTES)] = b""
     end: LogCursor = LogCursor()
     gap: bool = False
     """The requested position was lost to log rotation."""
-    has_more: bool = field(default=False, name="more")
+    has_more: bool = False
     """The log continues after `end`."""
     running: bool = False
     """A worker of the job runs, so that the log may grow."""

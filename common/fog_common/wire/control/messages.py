@@ -508,7 +508,7 @@ class Probe(Struct, frozen=True, tag="Probe"):
     """A message that an agent sends to itself through the broker, to time a payload of a given size."""
 
     number: NonNegativeInt
-    padding: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)] = field(name="filler")
+    padding: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)]
 
 
 class Identify(Struct, frozen=True, tag="Identify"):
@@ -544,7 +544,7 @@ class Reply(Struct, frozen=True, tag="Reply"):
     """
     exit_code: NonNegativeInt = 0
     error: Text = ""
-    envelope: SealedEnvelope | None = field(default=None, name="parcel")
+    envelope: SealedEnvelope | None = None
     protocol: NonNegativeInt = PROTOCOL
 
 

@@ -1,7 +1,7 @@
 """The messages with which a receiver requests a stored file, such as a model, chunk by chunk (ADR 30).
 
 The file is named by the digest of its bytes. The chunks arrive in the binary frames of `fog_common.transfer`, with
-which these messages share an MQTT topic. `field(name=…)` and `tag` give the names on the wire.
+which these messages share an MQTT topic.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct
 
 from fog_common.errors import TooLarge
 from fog_common.wire.types import Hash, NonNegativeInt, decode_checked
@@ -34,19 +34,19 @@ class ChunkQuery(Struct, frozen=True, tag="PieceQuery"):
     different query replaces the current one.
     """
 
-    request_id: NonNegativeInt = field(name="ticket")
+    request_id: NonNegativeInt
     digest: Hash
     offset: NonNegativeInt
     length: Annotated[int, Meta(ge=MIN_CHUNK_BYTES, le=MAX_CHUNK_BYTES)]
-    max_payload_bytes: NonNegativeInt = field(default=0, name="payload_bytes")
+    max_payload_bytes: NonNegativeInt = 0
     """The longest message that reaches the receiver, or 0 if no limit is known."""
 
 
 class ChunkRefusal(Struct, frozen=True, tag="NoPiece"):
     """The answer when a chunk cannot be sent. It is ignored unless its request id is that of the current query."""
 
-    request_id: NonNegativeInt = field(name="ticket")
-    reason: ChunkRefusalReason = field(name="lack")
+    request_id: NonNegativeInt
+    reason: ChunkRefusalReason
 
 
 ChunkMessage = ChunkQuery | ChunkRefusal
