@@ -42,7 +42,7 @@ def is_serving_entry(table: DesiredJob) -> bool:
     A helper takes no requests: it only computes some layers of the model for other nodes. Nor does a paused job, whose
     table has `pause` set.
     """
-    return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
+    return table.entry_deployment is not None and table.pause is UNSET
 
 
 class AssignmentTracker:

@@ -32,7 +32,7 @@ from fog_agent.daemon.heartbeat_timing import COALESCE_S, HeartbeatScheduler
 from fog_agent.daemon.link_monitor import AGENT_CONNECTION, LinkMonitor
 from fog_agent.daemon.link_probes import LinkProber
 from fog_agent.daemon.revoked_operators import RevokedOperatorTracker
-from fog_agent.daemon.supervised_job import SupervisedJob, is_answering_requests, is_serving_steadily
+from fog_agent.daemon.supervised_job import is_answering_requests, is_serving_steadily
 from fog_agent.daemon.supervisor import AgentLimits, Supervisor
 from fog_agent.shared.pipe_frames import LinkLimits
 from fog_agent.shared.policy import Policy, named_datasets
@@ -226,6 +226,10 @@ class AgentCore:
             node,
             submitted or {},
         )
+        self.jobs = self._supervisor.jobs
+        """The supervised jobs by name, in order of arrival."""
+        self.incarnations = self._supervisor.incarnations
+        """For each job, the highest incarnation that was ever started here."""
         self._assignments = AssignmentTracker(self._effects, self._has_release_files)
         self.stats_queries = StatsQueryHandler(node, self._effects)
         self.revoked_operators = RevokedOperatorTracker(self._effects)
@@ -265,21 +269,11 @@ class AgentCore:
         return earliest((workers_at, self._heartbeats.next_timer(), files_at, self._assignments.retry_at))
 
     @property
-    def jobs(self) -> dict[str, SupervisedJob]:
-        """The supervised jobs by name, in order of arrival."""
-        return self._supervisor.jobs
-
-    @property
     def dataset_readers(self) -> dict[str, str]:
         """For each data set that a job on this node trains on, one such job. It may also be waiting or paused."""
         tables = self._assignments.tables | self._desired_jobs
         training_specs = {job: table.spec for job, table in tables.items() if table.deployment is None}
         return {name: job for job, spec in training_specs.items() for name in named_datasets(spec)}
-
-    @property
-    def incarnations(self) -> dict[str, int]:
-        """For each job, the highest incarnation that was ever started here."""
-        return self._supervisor.incarnations
 
     @property
     def connected(self) -> bool:

@@ -494,14 +494,9 @@ class Daemon:
                         self._exit_requested = True
 
     def _http_config_for(self, job: str) -> HttpConfig | None:
-        """Return the `http` settings with the job's own port, or None if the job takes no requests on this node.
-
-        Only a serving job has a `deployment`. A helper takes no requests: it computes some layers for other nodes.
-        """
+        """Return the `http` settings with the job's own port, or None if the job takes no requests on this node."""
         serving_jobs = [
-            name
-            for name, each in self._core.jobs.items()
-            if each.desired is not None and each.desired.deployment and not each.desired.deployment.is_helper
+            name for name, each in self._core.jobs.items() if each.desired is not None and each.desired.entry_deployment
         ]
         if job not in serving_jobs:
             return None

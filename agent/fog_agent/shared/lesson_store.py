@@ -19,6 +19,7 @@ from fog_agent.shared.alarm_store import keys_to_erase
 from fog_agent.shared.databases import Store, load
 from fog_agent.shared.disk_id import read_disk_id
 from fog_agent.shared.state_files import empty_set_aside
+from fog_common.grouping import grouped
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
@@ -190,9 +191,8 @@ class LessonStore(Store):
                 for each in verdicts
                 if each.given and each.given.verdict
             }
-            by_machine: dict[str, list[str]] = {}
-            for entry in sorted(verdicts, key=lambda each: ranks.get(each.key) == 2):
-                by_machine.setdefault(entry.machine.name, []).append(entry.key)
+            verdicts.sort(key=lambda each: ranks.get(each.key) == 2)
+            by_machine = grouped((entry.machine.name, entry.key) for entry in verdicts)
             database.execute("DELETE FROM periods WHERE at <= ?", (too_old,))
             database.execute("DELETE FROM parts WHERE name NOT IN (SELECT name FROM periods)")
             surplus = ((key,) for keys in by_machine.values() for key in keys[:-MAX_KEPT_VERDICTS])

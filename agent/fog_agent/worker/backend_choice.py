@@ -28,11 +28,11 @@ from fog_common.disclosure import as_problem
 from fog_common.errors import Refused
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.project_archive import unpack
-from fog_common.wire.control.messages import DesiredJob, TaskState, WorkerState
+from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.control.peers import model_groups_on
 from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, ShippedProject, job_learner_files, job_strategy_files
-from fog_common.wire.serving.deployment import UNKNOWN_CLASS, MeasuredMemory, StoredFile
+from fog_common.wire.serving.deployment import UNKNOWN_CLASS, MeasuredMemory, ServingState, StoredFile
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import captured_rows_conflict
@@ -276,13 +276,12 @@ def with_providers(state: WorkerState, backend: Backend, shares_process: bool = 
     peak_bytes = _peak_rss_bytes() if len(opened_versions) == 1 and not shares_process else 0
     memory = MeasuredMemory(opened_versions[0], peak_bytes, getattr(backend, "peak_rows", 0)) if peak_bytes else UNSET
 
-    def with_provider_state(task: TaskState) -> TaskState:
-        if task.serving is None or not task.serving.loaded_versions:
-            return task
-        provider = providers.state(task.serving.active_version)
-        return replace(task, serving=replace(task.serving, provider=provider, memory=memory))
+    def with_provider(serving: ServingState) -> ServingState:
+        if not serving.loaded_versions:
+            return serving
+        return replace(serving, provider=providers.state(serving.active_version), memory=memory)
 
-    return replace(state, tasks=tuple(map(with_provider_state, state.tasks)))
+    return state.with_serving(with_provider)
 
 
 def _peak_rss_bytes() -> int:

@@ -42,6 +42,7 @@ from fog_common.runtime.checkpoints.index import CheckpointIndex, labels_to_keep
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob
+from fog_common.system.threads import start_thread
 from fog_common.transfer.crc import crc32
 
 BlobReader = Callable[[str], memoryview | None]
@@ -170,10 +171,7 @@ class CheckpointThread:
         self._read_blob = read_blob
         self._on_end = on_end
         self._queue: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
-
-    def start(self) -> None:
-        self._thread.start()
+        self._thread = start_thread("disk", self._run)
 
     def put(self, persist: Persist) -> None:
         self._queue.put(persist)

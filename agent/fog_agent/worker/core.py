@@ -81,8 +81,7 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
     Training jobs, which have no `deployment`, are returned unchanged. So are serving jobs in which this node is only a
     helper, which takes no requests but computes a part of the model for other nodes.
     """
-    deployment = desired.deployment
-    if deployment is None or deployment.is_helper:
+    if (deployment := desired.entry_deployment) is None:
         return desired
     peers = tuple(
         replace(peer, incarnation=incarnation if peer.node == node else 0) for peer in desired.placement.tasks
@@ -544,10 +543,10 @@ class WorkerCore:
     def _apply_placement(self, now: float, host: Host) -> None:
         desired = self.desired
         assert desired is not None
-        if self._gateway is None and desired.deployment is not None and not desired.deployment.is_helper:
+        if self._gateway is None and (deployment := desired.entry_deployment):
             from fog_agent.worker.devices.gateway import DeviceGateway
 
-            self._gateway = DeviceGateway(self.setup, desired.deployment.model, host, self._emit, self._wall_clock)
+            self._gateway = DeviceGateway(self.setup, deployment.model, host, self._emit, self._wall_clock)
             self._effects.append(Subscribe(self._gateway.filters))
         self._apply_payload_limits(host)
         self._effects.append(AssignSlots(desired))

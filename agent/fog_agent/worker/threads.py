@@ -103,11 +103,12 @@ from fog_common.system.heap import keep_freed_memory, release_library_pages, rel
 from fog_common.system.inbox import get_within
 from fog_common.system.logs import log_to_stderr
 from fog_common.system.memory import available_bytes, set_memory_limit
+from fog_common.system.threads import start_thread
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER, TransferState
-from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.serving.alarms import SignedSettings
 from fog_common.wire.serving.deployment import Deployment
@@ -240,7 +241,7 @@ class Worker:
 
     def run(self) -> int:
         """Run until the daemon sends Stop or is gone. Return 0, or 3 if another worker holds the job's folder."""
-        threading.Thread(target=self._read_pipe, name="pipe", daemon=True).start()
+        start_thread("pipe", self._read_pipe)
         try:
             self._store = CheckpointStore(self._setup.state_dir, self._setup.job)
             lock = _lock_file(self._store.folder / "lock")
@@ -384,17 +385,9 @@ class Worker:
             self._inbox.put(None)
 
     def _shut_down(self) -> None:
-        if self._alarms is not None:
-            self._alarms.close()
-        if self._feeds is not None:
-            self._feeds.close()
-        if self._http is not None:
-            self._http.close()
-        if self.monitor is not None:
-            self.monitor.close()
-        if self._labelling is not None:
-            self._labelling.close()
-        self._op_executor.close()
+        for service in (self._alarms, self._feeds, self._http, self.monitor, self._labelling, self._op_executor):
+            if service is not None:
+                service.close()
         if self._checkpoint_thread is not None:
             for persist in self.core.take_unwritten_checkpoints():
                 self._checkpoint_thread.put(persist)
@@ -539,23 +532,25 @@ class Worker:
 
     def _connect(self, filters: tuple[str, ...]) -> None:
         """Start the monitor, the HTTP server, the checkpoint thread, the bus and the feeds for the new host."""
-        setup = self._setup
-        host = self.core.host
-        assert host is not None
-        self._start_monitor(host)
+        setup, host, desired, prepared = self._setup, self.core.host, self.core.desired, self._prepared
+        assert host and desired and prepared
+        serving_settings: Any = None
+        if deployment := desired.entry_deployment:
+            _, serving_settings = plan_of(prepared.job)  # parses the job file's `method` section
+            self._start_monitor(host, prepared.backend, deployment.model, serving_settings)
         if setup.http is not None:
             from fog_agent.worker.http.startup import HttpFrontend
 
             self._http = HttpFrontend(self, setup.http, setup.node)
             self._http.open()
         self._checkpoint_thread = CheckpointThread(self._store, host.refs.blobs.get, self.handle)
-        self._checkpoint_thread.start()
         client_id = f"{setup.node}-{setup.job}-{setup.incarnation}"  # the incarnation rises with each restart
         self._bus = MqttBus(setup.broker, client_id, self._on_bus)
         self._bus.subscribe(*filters)
         self._apply_link_limits()
         self._bus.start()
-        self._start_feeds()
+        if deployment and serving_settings.sources:
+            self._start_feeds(deployment.model, serving_settings, desired.submitted_at)
 
     @property
     def _is_serving(self) -> bool:
@@ -573,15 +568,13 @@ class Worker:
         self._bus.set_rate_limit(self._max_bytes_per_s)
         self._link_stats = None  # the core gets the new cap with its next event
 
-    def _add_link_stats(self, report: StateReport) -> StateReport:
+    def _report_with_link_stats(self, state: WorkerState, urgent: bool) -> StateReport:
         """Return the report with the byte counts of all broker connections and the transfers in progress."""
         stats = LinkStats() if self._bus is None else self._bus.stats
         sent_bytes = stats.sent_bytes + sum(bus.stats.sent_bytes for bus in self._probe_buses)
         received_bytes = stats.received_bytes + sum(bus.stats.received_bytes for bus in self._probe_buses)
         if sent_bytes:
-            report.state.counters.update(
-                {LINK_SENT_COUNTER: float(sent_bytes), LINK_RECEIVED_COUNTER: float(received_bytes)}
-            )
+            state.counters.update({LINK_SENT_COUNTER: float(sent_bytes), LINK_RECEIVED_COUNTER: float(received_bytes)})
         # The endpoint sends and receives the host's messages, and splits large ones into chunks.
         active_transfers = self.core.host.endpoint.transfers() if self.core.host is not None else []
         transfers = tuple(
@@ -589,14 +582,9 @@ class Worker:
             for active in active_transfers
         )
         total_stats = replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes)
-        return StateReport(report.state, report.urgent, total_stats, transfers)
+        return StateReport(state, urgent, total_stats, transfers)
 
-    def _start_monitor(self, host: Host) -> None:
-        """Create the monitor if the node takes requests. A helper only computes a part of the model for other nodes."""
-        assert self._prepared is not None and self.core.desired is not None
-        deployment = self.core.desired.deployment
-        if deployment is None or deployment.is_helper:
-            return
+    def _start_monitor(self, host: Host, backend: Backend, model: str, serving_settings: Any) -> None:
         from fog_agent.worker.monitor.monitor import Monitor
 
         def fetch_sample(max_requests: int) -> tuple[Any, ServedVersions, Deployment | None]:
@@ -607,47 +595,33 @@ class Worker:
                     self.core.desired.deployment if self.core.desired else None,
                 )
 
-        serving_settings: Any
-        _, serving_settings = plan_of(self._prepared.job)  # parses the job file's `method` section
         inputs = {each.traits.gives for name, each in self._setup.sources.items() if name in serving_settings.sources}
         self.core.reads_only_sensors = inputs == {"readings"}
         self.monitor = Monitor(
             self._setup,
-            deployment.model,
+            model,
             serving_settings.drift,
             serving_settings.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
-            getattr(self._prepared.backend, "sessions", {}),
+            getattr(backend, "sessions", {}),
             self.core.reads_only_sensors,
         )
         if self.monitor.is_enabled:
             self.monitor.start()
 
-    def _start_feeds(self) -> None:
-        assert self._prepared is not None and self.core.desired is not None
-        deployment = self.core.desired.deployment
-        if deployment is None or deployment.is_helper:
-            return
-        serving_settings: Any
-        _, serving_settings = plan_of(self._prepared.job)
-        if serving_settings.sources:
-            from fog_agent.worker.events.feeds import Feeds
+    def _start_feeds(self, model: str, serving_settings: Any, submitted_at: float) -> None:
+        from fog_agent.worker.events.feeds import Feeds
 
-            self._feeds = Feeds(self, self._setup, deployment.model, serving_settings, self.core.desired.submitted_at)
-            self._set_machine_roles()
-            if self._setup.alarms is not None:
-                from fog_agent.worker.alarms.service import AlarmService
+        self._feeds = Feeds(self, self._setup, model, serving_settings, submitted_at)
+        self._set_machine_roles()
+        if self._setup.alarms is not None:
+            from fog_agent.worker.alarms.service import AlarmService
 
-                self._alarms = AlarmService(
-                    self._setup,
-                    deployment.model,
-                    serving_settings,
-                    self._feeds.by_source,
-                    self._send_frame,
-                    time.monotonic(),
-                )
-                self._alarms.start()
-            self._feeds.start(self._on_source_changed)
+            self._alarms = AlarmService(
+                self._setup, model, serving_settings, self._feeds.by_source, self._send_frame, time.monotonic()
+            )
+            self._alarms.start()
+        self._feeds.start(self._on_source_changed)
 
     def _set_machine_roles(self) -> None:
         if self._feeds is not None and self.core.desired is not None and (deployment := self.core.desired.deployment):
@@ -701,29 +675,30 @@ class Worker:
         served_versions = self.served_versions
         if served_versions.model and served_versions is not self._last_trimmed_versions:
             self._last_trimmed_versions = served_versions
-            threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
+            start_thread("trim", return_freed_memory)
+        if self._feeds is not None:
+            report = self._feeds.add_to_report(report, self._link_limits.metered)
+        state = report.state
         if served_versions.model and not self._share.is_shared:
-            report = StateReport(replace(report.state, has_own_process=True), report.urgent)
+            state = replace(state, has_own_process=True)
         if self._prepared is not None:
             # Add the ONNX execution provider and the memory of each served model.
             shares_process = self.core.desired is not None and self.core.desired.shared_memory is not UNSET
-            report = StateReport(with_providers(report.state, self._prepared.backend, shares_process), report.urgent)
+            state = with_providers(state, self._prepared.backend, shares_process)
         if self.monitor is not None:
-            report = StateReport(self.monitor.add_to_report(report.state, self._link_limits.metered), report.urgent)
-        if self._feeds is not None:
-            report = self._feeds.add_to_report(report, self._link_limits.metered)
+            state = self.monitor.add_to_report(state, self._link_limits.metered)
         if self._http is not None:
             self._http.open()  # its port may have become free
-            report = StateReport(self._http.add_to_report(report.state, self._setup.metrics), report.urgent)
+            state = self._http.add_to_report(state, self._setup.metrics)
         if self._setup.metrics:
-            report.state.counters["cpu_seconds"] = self._share.cpu_seconds()
+            state.counters["cpu_seconds"] = self._share.cpu_seconds()
             if self._spill_folder is not None:
-                report.state.counters[DISK_WRITTEN_COUNTER] = float(
+                state.counters[DISK_WRITTEN_COUNTER] = float(
                     self._store.written_bytes + self._spill_folder.written_bytes
                 )
-            report.state.gauges["rss_bytes"] = self._rss_bytes() * self._share.memory_fraction()
+            state.gauges["rss_bytes"] = self._rss_bytes() * self._share.memory_fraction()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
-            pipe.send(self._sock, self._add_link_stats(report))
+            pipe.send(self._sock, self._report_with_link_stats(state, report.urgent))
 
     def _joules(self) -> EnergyBreakdown:
         return self._setup.power.work_energy(

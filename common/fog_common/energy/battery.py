@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import ON_MAINS, SensorCoverage
+from fog_common.energy.reader import ON_MAINS, EnergyReader
 from fog_common.system.sysfs import read_int, read_string
 
 GAUGE_STUCK_TIMEOUT_S: Final = 600.0
@@ -15,7 +15,7 @@ GAUGE_STUCK_TIMEOUT_S: Final = 600.0
 JOULES_PER_MICROAMP_HOUR_MICROVOLT: Final = 3600e-12
 
 
-class Battery:
+class Battery(EnergyReader):
     """Reads the energy that a battery has supplied while discharging. While it charges, the energy is unknown.
 
     If the gauge reports charge, the energy is the drop in charge times the mean voltage during that drop. Voltage times
@@ -27,15 +27,12 @@ class Battery:
     """
 
     name = "battery"
-    source = "measured"  # the readings are used as they are, without a correction
-    period_s = 30.0  # the longest time between two readings
-    covers: SensorCoverage = "node"  # it measures the whole machine
+    period_s = 30.0
+    covers = "node"  # it measures the whole machine
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._reports_charge = read_int(folder / "energy_now") is None
-        self.interval_open = False
-        self.failure_reason: str | None = None
         self._joules = 0.0
         self._lowest_level: int | None = None
         self._joules_per_unit: list[float] = []

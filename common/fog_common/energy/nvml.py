@@ -17,7 +17,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import NoReading, PowerIntegrator, SensorCoverage
+from fog_common.energy.reader import EnergyReader, NoReading, PowerIntegrator
 from fog_common.system.board import has_nvidia_driver
 from fog_common.system.child_process import child_environment
 
@@ -29,21 +29,16 @@ RETRY_EVERY: Final = 12
 UNKNOWN: Final = "unknown"
 
 
-class Nvml:
+class Nvml(EnergyReader):
     """Reads all GPUs of the node through the child process.
 
     The parent writes a line with the time. The child answers with a line that has the joules since its start, or
     UNKNOWN.
     """
 
-    # What every energy reader declares. `period_s` is the longest time between two readings. `interval_open` is for
-    # sensors that sometimes have no new total yet, and "cards" says that only the graphics cards are measured.
     name = "nvml"
-    source = "measured"
     period_s = 1.0
-    interval_open = False
-    failure_reason: str | None = None
-    covers: SensorCoverage = "cards"
+    covers = "cards"
 
     def __init__(self, library: str) -> None:
         self._library = library

@@ -10,23 +10,19 @@ from pathlib import Path
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import SensorCoverage
+from fog_common.energy.reader import EnergyReader
 from fog_common.system.sysfs import read_int, read_string
 
 
-class Rapl:
+class Rapl(EnergyReader):
     """Sums the counters of processor packages and DRAM in /sys/class/powercap.
 
     The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
     """
 
-    # Every energy reader has these attributes.
     name = "rapl"
-    source = "measured"  # the readings are used as they are, without a fitted correction
-    period_s = 30.0  # the longest time between two readings
-    interval_open = False  # True would mean that the last reading brought no new information
-    failure_reason: str | None = None
-    covers: SensorCoverage = "board"  # GPUs are not included
+    period_s = 30.0
+    covers = "board"  # GPUs are not included
 
     def __init__(self, domains: list[Path]) -> None:
         self._domains = domains

@@ -36,14 +36,14 @@ class EnergyReader(Protocol):
     """Reads the running total of joules from one sensor."""
 
     name: str
-    source: str
+    source: str = "measured"
     """Either `measured`, or `fitted` if a linear fit corrects for the consumers that the sensor misses."""
     covers: SensorCoverage
     period_s: float
     """The longest time that may pass between two readings, such as 1 s for a sensor of watts."""
-    interval_open: bool
+    interval_open: bool = False
     """Whether the sensor had no new total last time. The meter then extends its interval instead of counting 0 J."""
-    failure_reason: str | None
+    failure_reason: str | None = None
     """The reason, worded for the user, why the last reading was None. It is None if the reason is not known."""
 
     def read_joules(self, now: float) -> float | None: ...
@@ -63,18 +63,15 @@ class Sensor(EnergyReader, Protocol):
         """
 
 
-class PowerIntegrator:
+class PowerIntegrator(EnergyReader):
     """Integrates readings of watts into joules by the trapezoidal rule.
 
     Nothing is counted across a failed reading or a gap longer than MAX_GAP_S.
     """
 
     name = "integral"
-    source = "measured"
-    covers: SensorCoverage = "node"
+    covers = "node"
     period_s = 1.0
-    interval_open = False
-    failure_reason: str | None = None
 
     def __init__(self, read_watts: Callable[[], float | None]) -> None:
         self._read_watts = read_watts

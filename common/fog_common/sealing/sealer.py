@@ -195,9 +195,8 @@ class Sealer:
         return self._primitives.cipher(_CIPHERS[cipher_index], self._primitives.derive_key(secret, info))
 
     def _cache_subkey(self, cache_key: tuple[object, ...], subkey: Cipher) -> None:
-        if len(self._subkeys) >= MAX_CACHED_SUBKEYS:
-            del self._subkeys[next(iter(self._subkeys))]
         self._subkeys[cache_key] = subkey
+        drop_oldest(self._subkeys, keep=MAX_CACHED_SUBKEYS)
 
 
 @lru_cache(maxsize=MAX_CACHED_SUBKEYS)

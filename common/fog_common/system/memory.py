@@ -43,12 +43,6 @@ def memory_limit_variables(limit_bytes: int, sharing_pids: Iterable[int] = ()) -
     return {_LIMIT_ENV_VAR: " ".join(map(str, (limit_bytes, *sharing_pids)))}
 
 
-def has_resource_limit() -> bool:
-    """Return whether `ulimit -v` or `ulimit -d` is set. These count memory that is reserved, even if it is not used."""
-    limits = map(resource.getrlimit, (resource.RLIMIT_AS, resource.RLIMIT_DATA))
-    return any(soft != resource.RLIM_INFINITY for soft, _ in limits)
-
-
 def machine_memory(root: Path = Path("/"), with_swap: bool = False) -> tuple[int, int]:
     """Return the total and the available memory, within the limits of the control groups. Both are 0 if unknown."""
     if root == Path("/") and sys.platform != "linux":

@@ -15,7 +15,7 @@ from fog_agent.worker.http.access import disabled_reason
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
 from fog_common.telemetry.inference_counters import ALWAYS_REPORTED_COUNTERS
-from fog_common.wire.control.messages import TaskState, WorkerState
+from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import printable
 
 if TYPE_CHECKING:
@@ -64,19 +64,13 @@ class HttpFrontend:
     def add_to_report(self, state: WorkerState, metrics: bool) -> WorkerState:
         """Return the report with the server's URL and counters. Without `metrics`, only request counts are added."""
         url = self._server.url if self._server is not None else ""
-
-        def with_url(task: TaskState) -> TaskState:
-            if not task.serving:  # this part of the worker serves no model
-                return task
-            return replace(task, serving=replace(task.serving, url=url, no_url_reason=self._no_server_reason or ""))
-
-        tasks = tuple(map(with_url, state.tasks))
+        state = state.with_serving(lambda each: replace(each, url=url, no_url_reason=self._no_server_reason or ""))
         merged_counters = {
             name: state.counters.get(name, 0.0) + value
             for name, value in self._counters.copy().items()  # a copy, because the server's thread changes them
             if metrics or name in ALWAYS_REPORTED_COUNTERS
         }
-        return replace(state, tasks=tasks, counters=state.counters | merged_counters)
+        return replace(state, counters=state.counters | merged_counters)
 
     def close(self) -> None:
         if self._server is not None:

@@ -185,8 +185,7 @@ class Monitor:
                 monitor = replace(monitor, fault_tests=faults.tests)
             return replace(serving, monitor=monitor)
 
-        tasks = (replace(task, serving=with_monitor(task.serving)) if task.serving else task for task in state.tasks)
-        return replace(state, tasks=tuple(tasks))
+        return state.with_serving(with_monitor)
 
     def state(self, serving: ServingState) -> MonitorState:
         """Return what the node reports about drift, captured rows and labels.

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from fog_common.errors import FogError
+from fog_common.grouping import drop_oldest
 from fog_common.runtime.checkpoints.record import MethodCodec
 from fog_common.runtime.effects import HOST_ADDRESSEE, HostMessage, Replica
 from fog_common.runtime.machine import Blob, Broadcast, CatchUpMessage, InlineTensorMessage, PerRequestMessage, Send
@@ -47,9 +48,8 @@ class AckTimer:
 
     def record_sent(self, now: float, key: Any, size_bytes: int) -> None:
         """Start timing a message whose blobs have `size_bytes` in total."""
-        if len(self._in_flight) >= MAX_TIMED_MESSAGES:
-            del self._in_flight[next(iter(self._in_flight))]
         self._in_flight[key] = now, size_bytes
+        drop_oldest(self._in_flight, keep=MAX_TIMED_MESSAGES)
 
     def record_acked(self, now: float, key: Any) -> None:
         """Record an acknowledgement. A broadcast gets one from each receiver."""

@@ -20,11 +20,13 @@ it. `field(name=…)` gives a field's name on the wire, which must not change.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import cache
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import Id
@@ -304,6 +306,11 @@ class WorkerState(Struct, frozen=True):
     role_states: RoleStates | UnsetType = UNSET
     """For each source in `Deployment.machine_roles`. One that only stands by is not among `sources`."""
 
+    def with_serving(self, change: Callable[[ServingState], ServingState]) -> WorkerState:
+        """Return the state with `change` applied to the report of each task that serves a model."""
+        tasks = (replace(task, serving=change(task.serving)) if task.serving else task for task in self.tasks)
+        return replace(self, tasks=tuple(tasks))
+
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     """An agent's report to the coordinator, sent periodically and immediately after a change.
@@ -457,6 +464,11 @@ class DesiredJob(Struct, frozen=True):
     """Set if the job serves only models that foglearn built, so that it runs in the node's shared process. These parts
     of `memory_bytes` then count once for all such jobs. It is outside a grant's signature.
     """
+
+    @property
+    def entry_deployment(self) -> Deployment | None:
+        """The deployment, if the node takes requests for it. A helper only computes some layers for other nodes."""
+        return None if self.deployment is None or self.deployment.is_helper else self.deployment
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:

@@ -155,7 +155,6 @@ def test_an_invalid_replica_does_not_block_later_checkpoints(tmp_path: Path):
     good, contents = record("server", 1, ("a",))
     ends: queue.SimpleQueue[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid] = queue.SimpleQueue()
     disk = CheckpointThread(CheckpointStore(tmp_path, "digits"), contents.get, ends.put)
-    disk.start()
     disk.put(Persist(bad, replica=True))
     disk.put(Persist(good))
     first, second = ends.get(timeout=60), ends.get(timeout=60)
