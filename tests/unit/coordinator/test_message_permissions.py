@@ -69,9 +69,7 @@ EXAMPLES: dict[type[ControlMessage], ControlMessage] = {
         TrustUpdate(b""),
     )
 }
-ROWS = [row.split(" | ") for row in message_permissions.TABLE.splitlines()[2:]]
-PARTIES = {name.strip("|` "): (sender.split()[0], receiver) for name, sender, receiver, _ in ROWS}
-"""The sender and the receiver, by the name of the message."""
+RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 
 def kinds() -> tuple[type[Any], ...]:
@@ -96,9 +94,8 @@ def topic(sender: str, message: ControlMessage) -> str:
 
 
 def test_every_message_type_has_exactly_one_permission_rule():
-    assert sorted(PARTIES) == sorted(kind.__name__ for kind in kinds())
-    assert len(ROWS) == len(PARTIES)
-    assert set().union(*PARTIES.values()) == {"node", "coordinator", "operator", "host", "all"}
+    assert sorted(RULES, key=repr) == sorted(kinds(), key=repr)
+    assert len(message_permissions.RULES) == len(RULES)
 
 
 def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.CaptureFixture[str]):
@@ -114,8 +111,8 @@ def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.Ca
 @pytest.mark.parametrize("kind", EXAMPLES, ids=lambda kind: kind.__name__)
 def test_the_coordinator_accepts_a_message_only_from_its_permitted_sender(kind: type[ControlMessage], sender: str):
     """pi-1 speaks about itself, pi-2 about pi-1."""
-    (party, receiver), message = PARTIES[kind.__name__], EXAMPLES[kind]
-    allowed = receiver == "coordinator" and sender == ("operator" if party == "operator" else "pi-1")
+    rule, message = RULES[kind], EXAMPLES[kind]
+    allowed = rule.receiver == "coordinator" and sender == ("operator" if rule.sender == "operator" else "pi-1")
     exchange = Exchange("main", Core("c1", {}), 1, lambda topic, payload: None)
     received = Received(topic(sender, message), messages.encode(message))
     if allowed:
@@ -145,5 +142,4 @@ def test_an_agent_accepts_a_message_only_from_its_permitted_sender(kind: type[Co
         refused = core.rejected_messages > 0
     except WireError:
         refused = True
-    party, _ = PARTIES[kind.__name__]
-    assert refused == (party != sender)
+    assert refused == (RULES[kind].sender != sender)
