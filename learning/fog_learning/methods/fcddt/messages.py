@@ -195,16 +195,16 @@ class FrontEvaluationRequest(Struct, frozen=True, tag="Evaluate"):
 class HeldOutActivations(Struct, frozen=True, tag="HeldRows"):
     """Front -> trunk: the activations at the cut for one batch of held-out rows. Batches count from 0."""
 
-    trunk_instance: ShortStr = field(name="life")
+    trunk_instance: ShortStr
     attempt: NonNegativeInt
     batch: NonNegativeInt
-    activations: Ref = field(name="rows")
+    activations: Ref
 
 
 class HeldOutOutputs(Struct, frozen=True, tag="HeldOutputs"):
     """Trunk -> front: the trunk's outputs for that batch."""
 
-    trunk_instance: ShortStr = field(name="life")
+    trunk_instance: ShortStr
     attempt: NonNegativeInt
     batch: NonNegativeInt
     features: Ref
@@ -213,7 +213,7 @@ class HeldOutOutputs(Struct, frozen=True, tag="HeldOutputs"):
 class FrontEvaluationResult(Struct, frozen=True, tag="Evaluated"):
     """Front -> trunk: its metrics, in the form of `evaluation_sums`, or the reason why the evaluation failed."""
 
-    trunk_instance: ShortStr = field(name="life")
+    trunk_instance: ShortStr
     attempt: NonNegativeInt
-    metrics: Metrics = field(default={}, name="part")
-    reason: Text = field(default="", name="why")
+    metrics: Metrics = {}
+    reason: Text = ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_learning.methods.serve.versions import RunningVersion
 from fog_learning.serving.inference.messages import InferRequest, InferTensors
@@ -20,7 +20,7 @@ class Caller(Struct, frozen=True, gc=False):
     `id` is the id that the client gave the request, and `digest` is the request's hash.
     """
 
-    reply_to: int | str = field(name="to")
+    reply_to: int | str
     """The id of a local request, or the name of the remote peer that sent the request through the broker."""
     id: str
     digest: str
@@ -49,14 +49,14 @@ class AdmittedRequest(Struct, gc=False):
 
     caller: Caller
     request: InferRequest
-    running_version: RunningVersion = field(name="runner")
+    running_version: RunningVersion
     rows: int
     size_bytes: int
-    arrived_at: float = field(name="came")
-    deadline: float = field(name="due")
+    arrived_at: float
+    deadline: float
     refused: bool = False
     """Whether it has already been refused, for example because its deadline passed while its batch was running."""
-    has_undecoded_media: bool = field(default=False, name="media")
+    has_undecoded_media: bool = False
     """Whether its inputs are still files or texts that have to be decoded."""
     runs_alone: bool = False
     """Whether it was in a batch that has failed on a chain."""

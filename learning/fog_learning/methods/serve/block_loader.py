@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.runtime.machine import OpCompleted, OpFailed, OpParams, Ref, RunOpWithArgument
 from fog_common.wire.serving.deployment import Release
@@ -63,9 +63,9 @@ class BlockTimes(Struct):
 
     seconds: dict[int, float] = {}
     """For each block, the time to compute one row, before `slowdown` is applied."""
-    op_seconds: dict[int, float] = field(default={}, name="ops_s")
+    op_seconds: dict[int, float] = {}
     """For each block, the duration of the op that timed it, including overhead."""
-    recent_slowdowns: list[float] = field(default=[], name="paces")
+    recent_slowdowns: list[float] = []
     """The reference block's last two op durations, each divided by its first one."""
     stale: bool = False
     """Whether the reference block is due to be timed again."""
@@ -86,17 +86,17 @@ class BlockLoader(Struct):
     """
 
     releases: dict[int, Release] = {}
-    desired_spans: list[BlockSpan] = field(default=[], name="wanted")
+    desired_spans: list[BlockSpan] = []
     """The spans to load, with the most urgent first."""
     loaded: dict[BlockSpan, LoadedSpan] = {}
     failed: dict[BlockSpan, str] = {}
     times: dict[int, BlockTimes] = {}
-    timing_samples: list[float] = field(default=[], name="samples")
+    timing_samples: list[float] = []
     """The op durations so far for `span_being_timed`: first of the ops that run it, then of the empty ones."""
-    span_being_timed: BlockSpan | None = field(default=None, name="timed")
+    span_being_timed: BlockSpan | None = None
     timed_at: float = 0.0
-    busy_span: BlockSpan | None = field(default=None, name="busy")
-    op_is_outdated: bool = field(default=False, name="outdated")
+    busy_span: BlockSpan | None = None
+    op_is_outdated: bool = False
     """Whether the op in progress was started for a release that has since been replaced."""
     attempt: int = 0
     """The number of the coordinator's current try at rolling out a version."""

@@ -64,9 +64,9 @@ class ShadowComparison(Struct):
     """The requests that wait to be shadowed in one rollout attempt, and the results so far."""
 
     attempt: int = 0
-    version_pair: tuple[RunningVersion, RunningVersion] | None = field(default=None, name="pair")
+    version_pair: tuple[RunningVersion, RunningVersion] | None = None
     """The active and the standby version, or None while nothing is shadowed."""
-    queue: RequestQueue = field(default_factory=RequestQueue, name="copies")
+    queue: RequestQueue = field(default_factory=RequestQueue)
     requests: int = 0
     agreed: float = 0.0
     """The sum over all requests of the fraction of rows on which both versions agreed.
@@ -238,27 +238,27 @@ class EntryTask(Machine, kw_only=True):
     """The requests that are being computed."""
     session: Ref | None = None
     """The inference session that computes the running batch."""
-    batch_count: int = field(default=0, name="batches")
+    batch_count: int = 0
     """The number of batches started so far, which also identifies the newest one."""
-    interrupted_batch: int = field(default=0, name="interrupted")
+    interrupted_batch: int = 0
     """The number of the last batch that was interrupted."""
-    batch_started_at: float = field(default=0.0, name="began")
-    answer_cache: AnswerCache = field(default_factory=AnswerCache, name="remembered")
-    shadow: ShadowComparison = field(default_factory=ShadowComparison, name="shadowing")
-    next_shadow_at: float | None = field(default=0.0, name="shadow_at")
+    batch_started_at: float = 0.0
+    answer_cache: AnswerCache = field(default_factory=AnswerCache)
+    shadow: ShadowComparison = field(default_factory=ShadowComparison)
+    next_shadow_at: float | None = 0.0
     """The time from which the next shadow op may start, or None while one is running.
 
     The pauses keep shadowing within the fraction `plan.shadow_budget` of the node's time.
     """
-    is_draining_version: bool = field(default=False, name="retiring")
+    is_draining_version: bool = False
     """Whether requests or an op may still be using a version that has been dropped."""
     is_swapping: bool = False
     """Whether the queue may hold requests that an unloaded version has admitted."""
     load_at: float | None = None
     """When the pause before a load ends, on a node that swaps in place."""
-    timer_at: float | None = field(default=None, name="alarm")
+    timer_at: float | None = None
     counters: dict[str, float] = field(default_factory=dict)
-    request_sample: RequestSample = field(default_factory=RequestSample, name="answered")
+    request_sample: RequestSample = field(default_factory=RequestSample)
     """A sample of the answered requests, which the worker collects with `take_request_sample` to monitor the model."""
 
     def step(self, event: Event, now: float) -> list[Command]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.runtime.machine import Send
 from fog_common.wire.serving.split import LinkMeasurement
@@ -50,15 +50,15 @@ class LinkEstimator(Struct):
     """The recent samples of the link to one helper."""
 
     samples: list[PingSample] = []
-    samples_due: int = field(default=SAMPLE_WINDOW, name="owed")
+    samples_due: int = SAMPLE_WINDOW
     """How many samples are still to be taken in the current series."""
-    measured_at: float = field(default=0.0, name="at")
-    uses_when_measured: int = field(default=0, name="uses")
+    measured_at: float = 0.0
+    uses_when_measured: int = 0
     """The value of `LinkProber.uses` at `measured_at`, the time of the last measurement."""
-    long_ping_at: float = field(default=0.0, name="long_at")
-    pending_rtt_s: float | None = field(default=None, name="trip_s")
+    long_ping_at: float = 0.0
+    pending_rtt_s: float | None = None
     """The round-trip time of a sample that still needs its long ping, or None."""
-    reported: LinkMeasurement | None = field(default=None, name="told")
+    reported: LinkMeasurement | None = None
     """The estimate at the end of the last series, which is what the coordinator receives."""
 
     def add(self, sample: PingSample) -> bool:
@@ -107,23 +107,23 @@ def _differ_significantly(one: LinkMeasurement, other: LinkMeasurement) -> bool:
 
 class PendingPing(Struct):
     task: str
-    sent_at: float = field(name="at")
+    sent_at: float
     size_bytes: int
 
 
 class LinkProber(Struct):
     """Decides when to ping which helper. At most one ping is outstanding at a time."""
 
-    interval_s: float = field(default=0.0, name="every_s")
+    interval_s: float = 0.0
     """The minimum time between two measurements of a link. With 0, each link is measured only once."""
-    min_uses: int = field(default=1, name="least_uses")
+    min_uses: int = 1
     """By how much `uses` must have grown before a link is measured again."""
     uses: int = 0
     """A count of activity, such as requests, which the task increments. An unused task does not measure again."""
-    estimators: dict[str, LinkEstimator] = field(default={}, name="gauges")
-    last_ping_number: int = field(default=0, name="number")
+    estimators: dict[str, LinkEstimator] = {}
+    last_ping_number: int = 0
     """The sequence number of the last LinkPing."""
-    pending: PendingPing | None = field(default=None, name="open")
+    pending: PendingPing | None = None
 
     def set_targets(self, tasks: Iterable[str]) -> None:
         self.estimators = {task: self.estimators.get(task) or LinkEstimator() for task in tasks}

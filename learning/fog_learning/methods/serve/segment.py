@@ -57,9 +57,9 @@ class ChainPosition(Struct, frozen=True, gc=False):
     """This task's place in one chain, and the blocks that it computes there. `next_task` is "" at the chain's end."""
 
     entry: str
-    previous_task: str = field(name="before")
-    next_task: str = field(name="after")
-    span: BlockSpan = field(name="part")
+    previous_task: str
+    next_task: str
+    span: BlockSpan
 
 
 class QueuedRun(Struct, frozen=True, gc=False):
@@ -89,18 +89,18 @@ class HelperTask(Machine, kw_only=True):
     prober: LinkProber
     """Measures the links to the tasks in `probe_targets`, with pings that they answer with a LinkPong."""
     model: str = ""
-    probe_targets: tuple[str, ...] = field(default=(), name="links")
-    blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
-    positions: dict[int, ChainPosition] = field(default_factory=dict, name="legs")
+    probe_targets: tuple[str, ...] = ()
+    blocks: BlockLoader = field(default_factory=BlockLoader)
+    positions: dict[int, ChainPosition] = field(default_factory=dict)
     """This task's position in each chain, by the chain's key."""
-    live_tasks: set[str] = field(default_factory=set, name="live")
-    ready_chains: dict[str, tuple[int, ...]] = field(default_factory=dict, name="ready")
+    live_tasks: set[str] = field(default_factory=set)
+    ready_chains: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """For each entry, the keys of its chains that can be computed here now."""
-    pong_serial: int = field(default=0, name="serial")
+    pong_serial: int = 0
     """Numbers the LinkPongs, so that their receiver can tell which is the newest."""
     queue: list[QueuedRun] = field(default_factory=list)
     running: QueuedRun | None = None
-    batch_count: int = field(default=0, name="batches")
+    batch_count: int = 0
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = self._handle_event(event, now)

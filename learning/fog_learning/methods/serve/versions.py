@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Ref
@@ -28,10 +28,10 @@ class RunningVersion(Struct, frozen=True, gc=False):
     version: int
     session: Ref | None
     """The inference session of the full model, or None if the node has only some of its blocks, or has unloaded it."""
-    supports_batching: bool = field(name="batches")
+    supports_batching: bool
     flops: float
     """The FLOPs needed for one row, or 0 if they are unknown."""
-    signature_digest: bytes = field(name="signature")
+    signature_digest: bytes
     """A hash of the version's signature, which describes its inputs and outputs."""
 
 
@@ -39,7 +39,7 @@ class NodeVersions(Struct):
     """The versions that a node should have, and those that it has loaded or failed to load."""
 
     deployment: Deployment | None = None
-    default_version: int = field(default=0, name="answering")
+    default_version: int = 0
     """The version that answers requests that name none, or 0 if there is none yet."""
     loaded: dict[int, tuple[Release, RunningVersion]] = {}
     failed: dict[int, tuple[Release, str]] = {}
