@@ -189,13 +189,13 @@ def _merge_updates(
     for name, tensor in reference_weights.items():
         flat = np.empty(tensor.size, dtype=tensor.dtype)
         is_trained = name not in updates.buffers
-        for offset, block in coordinate_blocks([update.weights[name] for update in updates]):
+        for span, block in coordinate_blocks([update.weights[name] for update in updates]):
             if shares is not None and is_trained:
-                reference_values = to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])
+                reference_values = to_float64(tensor.reshape(-1)[span])
                 merged = reference_values + shares @ (block - reference_values)
             else:
                 merged = trimmed_mean(block, trim if trim is not None and is_trained else median_trim)
-            flat[offset : offset + len(merged)] = cast_to(merged, tensor.dtype)
+            flat[span] = cast_to(merged, tensor.dtype)
         weights[name] = flat.reshape(tensor.shape)
     return weights
 
@@ -209,14 +209,15 @@ def trimmed_mean(block: Array, f: int) -> Array:
     return ordered[f : len(ordered) - f].mean(axis=0, dtype=np.float64)
 
 
-def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
-    """Yield one tensor of all updates in blocks, each as its offset and an array of shape (updates, coordinates)."""
+def coordinate_blocks(rows: Sequence[Array]) -> Iterator[tuple[slice, Array]]:
+    """Yield one tensor of all updates in blocks, each as its span and an array of shape (updates, coordinates)."""
     flat = [row.reshape(-1) for row in rows]
     block_width = max(256, BLOCK_VALUES // len(rows))
     for offset in range(0, len(flat[0]), block_width):
-        block = np.stack([row[offset : offset + block_width] for row in flat])
+        span = slice(offset, offset + block_width)
+        block = np.stack([row[span] for row in flat])
         record_bytes_read(block.nbytes)  # so that the pages of memory-mapped updates are released in time
-        yield offset, block if block.dtype == np.float32 else to_float64(block)
+        yield span, block if block.dtype == np.float32 else to_float64(block)
 
 
 def _delta_blocks(reference_weights: base.Arrays, updates: Updates) -> Iterator[Array]:
@@ -224,5 +225,5 @@ def _delta_blocks(reference_weights: base.Arrays, updates: Updates) -> Iterator[
     for name, tensor in reference_weights.items():
         if name in updates.buffers:
             continue
-        for offset, block in coordinate_blocks([update.weights[name] for update in updates]):
-            yield block - to_float64(tensor.reshape(-1)[offset : offset + block.shape[1]])
+        for span, block in coordinate_blocks([update.weights[name] for update in updates]):
+            yield block - to_float64(tensor.reshape(-1)[span])
