@@ -250,7 +250,6 @@ def merge_updates_op(
     reference_weights: Ref,
     total: Handle | None,
     tag: Tag,
-    into: Mapping[str, Handle] = {},
     excluded_blocks: str = "",
 ) -> RunOp:
     """Return the op that makes the round's model from its updates.
@@ -260,7 +259,7 @@ def merge_updates_op(
         total: Their running sum, if the aggregation rule keeps one.
     """
     if aggregation.sums_updates_on_arrival:
-        return RunOp("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
+        return RunOp("mean", {} if total is None else {"sum": total}, tag)
     params: OpParams = {
         "rule": aggregation.rule,
         "byzantine": aggregation.byzantine or 0,
@@ -270,7 +269,7 @@ def merge_updates_op(
         **{f"n{i}": n for i, (_, n) in enumerate(updates)},
     }
     update_refs = {f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}
-    return RunOp("combine", {"like": reference_weights, **update_refs}, tag, params, dict(into))
+    return RunOp("combine", {"like": reference_weights, **update_refs}, tag, params)
 
 
 def too_few_updates_note(aggregation: Aggregation, round_number: int) -> str:

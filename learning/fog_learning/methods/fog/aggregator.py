@@ -31,16 +31,12 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import UpdateId
-from fog_learning.methods.fog.aggregator_channel import (
-    PLAIN_AGGREGATOR_CHANNEL,
-    AggregatorChannel,
-    CompressedAggregatorChannel,
-    HeadResidual,
-)
+from fog_learning.methods.fog.aggregator_channel import AggregatorChannel, HeadResidual
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.rounds.reports import BAD_UPDATE
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
+from fog_learning.protocols.tree.channel import PLAIN_MEMBER_CHANNEL
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
@@ -107,15 +103,15 @@ class Aggregator(MultiTimerMachine, kw_only=True):
     """The running totals of the metrics that add up over sub-rounds."""
 
     @property
-    def channel(self) -> AggregatorChannel:
-        """The part that decides whether models and updates travel plain or compressed."""
+    def channel(self) -> AggregatorChannel | None:
+        """The part that handles compressed models and updates, or None if they travel plain."""
         if self.compressed and self.residual:
-            return CompressedAggregatorChannel(self.compressed, self.residual, self.head)
-        return PLAIN_AGGREGATOR_CHANNEL
+            return AggregatorChannel(self.compressed, self.residual, self.head)
+        return None
 
     def handle_event(self, event: Event, now: float) -> list[Command]:
         self.head.set_checkpoint_label(self.checkpoint_label + 1)
-        match self.channel.receive(event, self.member, now):
+        match (self.channel or PLAIN_MEMBER_CHANNEL).receive(event, self.member, now):
             case Call() as call:
                 return [*self.member.relay_call(call), *self._on_call(call, now)]
             case list() as commands:
@@ -128,7 +124,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         return commands
 
     def _dispatch_event(self, event: Event, now: float) -> list[Command]:
-        if self.head.channel.can_handle(event):
+        if self.head.is_channel_event(event):
             return self._after_head_step(self.head.handle_channel_event(event, now), now)
         if isinstance(event, Joined):
             # `subtrees` records below which member of this cluster each slot of the tree lies.
@@ -168,7 +164,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
             # `open_count` counts how often the head has opened a round, so the op of an abandoned one does not match.
-            case OpCompleted(("encoded", self.head.open_count)) if self.current_call:
+            case OpCompleted(("encoded", self.head.open_count)) if self.current_call and self.channel:
                 return self._checkpoint_and_answer(
                     self.current_call, *self.channel.on_encoded(self.current_call, event, now), now
                 )
@@ -193,12 +189,9 @@ class Aggregator(MultiTimerMachine, kw_only=True):
         That is possible after a compressed update, unless secure aggregation still needs the round's weights. None
         means that the copy holds the full state.
         """
-        if not self.member.update_ids or self.head.channel.is_collecting:
+        if not self.member.update_ids or self.head.is_collecting or not self.channel:
             return None
-        replica_state = self.channel.state_for_replica()
-        if replica_state is None:
-            return None
-        parent_link, residual = replica_state
+        parent_link, residual = self.channel.state_for_replica()
         return replace(
             self,
             head=self.head.state_for_replica(),
@@ -255,7 +248,8 @@ class Aggregator(MultiTimerMachine, kw_only=True):
                 self.subrounds_done = 0
                 self.examples_by_slot = {}
                 self.reported_empty = False
-                self.channel.begin_call(call)
+                if self.channel:
+                    self.channel.begin_call(call)
                 return self._after_head_step(self._open_subround(call.weights, now), now)
         return []
 
@@ -352,7 +346,7 @@ class Aggregator(MultiTimerMachine, kw_only=True):
             result = replace(
                 result, examples=sum(self.examples_by_slot.values()), slots=Slots.of(*self.examples_by_slot)
             )
-        if encode_op := self.channel.encode(call, result, ("encoded", self.head.open_count)):
+        if self.channel and (encode_op := self.channel.encode(call, result, ("encoded", self.head.open_count))):
             return [*commands, encode_op]
         return [*commands, *self._checkpoint_and_answer(call, result, UNSET, now)]
 

@@ -1,5 +1,4 @@
-"""How models and updates travel through an aggregator, an inner node of the tree in hierarchical federated learning:
-uncompressed, or compressed with error feedback.
+"""How compressed models and updates travel through an aggregator, an inner node of fog learning's tree.
 
 An *aggregate* is the mean of the aggregator's cluster, and its *residual* is the part that compression left out.
 """
@@ -16,7 +15,7 @@ from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.descriptor import codec_seed
 from fog_learning.compression.follower import ModelFollower
 from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
-from fog_learning.protocols.tree.channel import PLAIN_MEMBER_CHANNEL, ReceiveResult
+from fog_learning.protocols.tree.channel import ReceiveResult
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel, Downlink
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
@@ -72,32 +71,6 @@ class HeadResidual(Struct):
 
 
 class AggregatorChannel(Struct):
-    """The plain channel, which receives full models and sends the mean as it is. It documents the interface."""
-
-    def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
-        """Inspect an event before the aggregator handles it.
-
-        Return a call that is ready to be worked on, the channel's own commands, or None to leave it to the aggregator.
-        """
-        return PLAIN_MEMBER_CHANNEL.receive(event, member, now)
-
-    def begin_call(self, call: Call) -> None:
-        """Prepare to work on a call of the parent."""
-
-    def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
-        """Return the op that encodes the cluster's result as an update, or None if the result is sent as it is."""
-        return None
-
-    def on_encoded(self, call: Call, event: OpCompleted, now: float) -> tuple[ClusterResult, dict[str, UpdateId]]:
-        """Return the result with the encoded update in place of its weights, and the ids of all updates in it."""
-        raise TypeError("a plain channel encodes nothing")
-
-    def state_for_replica(self) -> tuple[CompressedMemberChannel, HeadResidual] | None:
-        """Return the state for a checkpoint's replica on another node, or None if replicas hold the full state."""
-        return None
-
-
-class CompressedAggregatorChannel(AggregatorChannel):
     """Rebuilds the root's reference model, passes its changes on to the members, and encodes the cluster's mean.
 
     `head.intake.compressed` is the state of the compressed links to the members. In the lowest layers of the tree,
@@ -124,6 +97,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
         return self.parent_link.receive(event, member, now)
 
     def begin_call(self, call: Call) -> None:
+        """Prepare to work on a call of the parent."""
         if (reference_model := _reference_model_of(call)) is not None:
             self.residual.open_round(self.parent_link.receipts.get(self.head.task_id))
             if member_links := self.head.intake.compressed:
@@ -141,6 +115,7 @@ class CompressedAggregatorChannel(AggregatorChannel):
         """Do nothing, because only the root measures the speed of links."""
 
     def encode(self, call: Call, aggregate: ClusterResult, tag: Tag) -> RunOp | None:
+        """Return the op that encodes the cluster's result as an update, or None if the result is sent as it is."""
         if (reference_model := _reference_model_of(call)) is None:
             return None
         self.residual.aggregate = aggregate
@@ -199,9 +174,6 @@ class CompressedAggregatorChannel(AggregatorChannel):
             first_model_done=has_learner,  # the initial model is built again, unless that needs the user's code
         )
         return CompressedMemberChannel(client), HeadResidual(has_learner)
-
-
-PLAIN_AGGREGATOR_CHANNEL: Final = AggregatorChannel()
 
 
 def _reference_model_of(call: Call) -> HeldModel | None:

@@ -118,8 +118,8 @@ class Root(MultiTimerMachine, kw_only=True):
     def channel(self) -> RootChannel:
         """The object that decides how models travel to the members: in full, or as compressed changes.
 
-        Its part `server` keeps the root's side of the compression. `head.channel` is a separate object, with which the
-        head sends calls and receives updates. `head.intake` checks and sums those updates.
+        Its part `server` keeps the root's side of the compression. The head sends the calls, and `head.intake` checks
+        and sums the updates.
         """
         head_compression_state = self.head.intake.compressed
         if self.compressed and self.senders and head_compression_state:
@@ -157,7 +157,7 @@ class Root(MultiTimerMachine, kw_only=True):
         if self.phase == "stopping":
             return self._handle_while_stopping(event)
         self.head.set_checkpoint_label(self.round_log.round - 1)
-        if self.head.channel.can_handle(event):
+        if self.head.is_channel_event(event):
             if self.phase != "running":
                 return []
             return self._after_head_step(self.head.handle_channel_event(event, now), now)
@@ -520,12 +520,16 @@ class Root(MultiTimerMachine, kw_only=True):
 
     def state_for_replica(self) -> Self | None:
         """Return the state without the models that the channel can rebuild. Only the job's final weights are kept."""
-        if (replica_state := self.channel.state_for_replica()) is None:
+        if not self.compressed:
             return None
         weights = self.weights if self.phase == "rating" else None
         strategy = self.strategy and self.strategy.for_small_replica()
         return replace(
-            self, weights=weights, strategy=strategy, head=self.head.state_for_replica(), compressed=replica_state
+            self,
+            weights=weights,
+            strategy=strategy,
+            head=self.head.state_for_replica(),
+            compressed=self.compressed.state_for_replica(),
         )
 
     def _rebuild_weights(self) -> list[Command]:

@@ -83,10 +83,6 @@ class RootChannel(Struct):
     def close_round(self, round_number: int) -> None:
         """Record that the round has counted the updates that the head accepted."""
 
-    def state_for_replica(self) -> CompressedServerChannel | None:
-        """Return the state for a checkpoint's replica on another node, or None if replicas hold the full state."""
-        return None
-
     def rebuild(self, weights: Ref | None) -> tuple[Ref | None, list[Command]]:
         """Return the root's weights after a restore, and the op that rebuilds the models if a replica lacked them."""
         return weights, []
@@ -187,9 +183,6 @@ class CompressedRootChannel(RootChannel):
         self.server.close_round(
             round_number, [(client_id, round_number, update_id) for client_id, update_id in update_ids.items()]
         )
-
-    def state_for_replica(self) -> CompressedServerChannel:
-        return self.server.state_for_replica()
 
     def rebuild(self, weights: Ref | None) -> tuple[Ref | None, list[Command]]:
         weights, ops = self.server.rebuild(weights)

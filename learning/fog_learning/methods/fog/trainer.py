@@ -161,8 +161,9 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
                 return self.member.receive_message(sender, message, now)
             case OpCompleted(("evaluated", _, self.training_count), _, metrics) if self.current_call:
                 return self._on_evaluated(self.current_call, metrics, now)
-            case OpCompleted(("encoded", _, self.training_count)) if self.current_call:
-                return self._on_encoded(self.current_call, self.channel.on_encoded(self.current_call, event, now), now)
+            case OpCompleted(("encoded", _, self.training_count)) if self.current_call and self.compressed:
+                sent_update = self.compressed.client.on_encoded(self.current_call.round_number, event, now)
+                return self._on_encoded(self.current_call, sent_update, now)
             case OpCompleted(("trained", _, self.training_count), refs, metrics, seconds) if self.current_call:
                 metrics = with_training_time(metrics, seconds, self.current_call.steps)
                 return self._on_trained(self.current_call, refs, metrics, now)
@@ -225,12 +226,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             or self.block_schedule.deep
             or (self.learner_state and self.learner_state.is_used)
         )
-        return (
-            self.channel.is_stateless
-            and not has_local_state
-            and self.member.call is not None
-            and not self.member.call.d2d
-        )
+        return not self.compressed and not has_local_state and self.member.call is not None and not self.member.call.d2d
 
     def _on_call(self, call: Call) -> list[Command]:
         if (
@@ -268,7 +264,11 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             self.newest_round = min(self.newest_round, call.round_number - 1)
             # `keep` retains the message for resending until the root's checkpoint of that round is safe.
             return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
-        if sent_update := self.channel.find_for_resend(call):
+        if (
+            self.compressed
+            and call.model
+            and (sent_update := self.compressed.client.find_for_resend(call.round_number, call.model))
+        ):
             self.newest_round = call.round_number
             return self._send_coded_update(call, sent_update)
         self.current_call = call
@@ -305,8 +305,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
 
     def _training_ops(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
         # After several updates that did not count, a compressed channel sends only its error-feedback residual.
-        if residual_only_op := self.channel.skip_training_op(call, ("encoded", call.round_number, self.training_count)):
-            return [residual_only_op]
+        if self.compressed and call.model:
+            tag = ("encoded", call.round_number, self.training_count)
+            if residual_only_op := self.compressed.client.skip_training_op(call.round_number, call.model, tag):
+                return [residual_only_op]
         if self.row_queue is not None:
             return self.row_queue.train(
                 call.round_number, call.weights, call.lost_trainers, ("trained", call.round_number, self.training_count)
@@ -340,9 +342,10 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
     def _on_trained(self, call: Call, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         weights, deep_blocks = refs["weights"], self.deep_blocks_in_use
         examples = int(metrics["examples"])
-        tag = ("encoded", call.round_number, self.training_count)
-        if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
-            return [encode_op]
+        if self.compressed and call.model:
+            tag = ("encoded", call.round_number, self.training_count)
+            client = self.compressed.client
+            return [client.encode(call.round_number, call.model, weights, tag, examples, reported_metrics(metrics))]
         generation = 0  # rises when the head declares this trainer lost
         borrowed_rows: RowPortions = ()  # the rows of other nodes that the training used
         row_commands: list[Command] = []

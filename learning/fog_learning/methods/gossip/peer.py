@@ -212,7 +212,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 self._set_roster(roster)
                 self.membership_id = membership_id_of(self.peers.values())
                 self.waiting_since = now
-                return [RunOp(self.consensus.channel.first_op, {}, ("init",), {"layers": "", "slot": self.slot})]
+                # `first_reference` is like `init`, but also returns the digest of the model.
+                first_op = "first_reference" if self.consensus.public_copies else "init"
+                return [RunOp(first_op, {}, ("init",), {"layers": "", "slot": self.slot})]
             case Restored(_, roster):
                 self.is_training = False
                 self._set_roster(roster)
@@ -376,7 +378,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.consensus = ConsensusState(clip=self.consensus.clip, public_copies=self.consensus.public_copies)
         self.waiting_since = now
         self.stall_deadline_at = None
-        self.consensus.channel.restart()
+        if self.consensus.public_copies:
+            self.consensus.public_copies.restart()
         return [] if self.weights is None else self._announce_progress(now)
 
     def _announce_progress(self, now: float) -> list[Command]:
@@ -446,9 +449,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         self.stall_deadline_at = None
         target_round = result.next_round
         commands: list[Command] = []
-        if self.initial_digest and result.initial_digest == self.initial_digest:
+        if self.consensus.public_copies and self.initial_digest and result.initial_digest == self.initial_digest:
             # All peers still have the same initial model, so compression can encode changes against it.
-            self.consensus.channel.restart(self.weights)
+            self.consensus.public_copies.restart(self.weights)
         if result.has_skips:
             self.correction = None
         # If the other peers are ahead, skip to their round. The unmixed weights become this peer's model.
@@ -637,7 +640,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         With compression or mobile peers, the id includes the sync number. Each sync resets the copies of the models
         against which changes are encoded, and may change the links, so a share is valid only in its own sync.
         """
-        if self.consensus.channel.is_stateless and not self.nearby:
+        if not self.consensus.public_copies and not self.nearby:
             return (self.rounds_done + 1, self.membership_id)
         return (self.rounds_done + 1, self.sync_number, self.membership_id)
 

@@ -34,7 +34,7 @@ from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Command, Handle, OpCompleted, OpParams, Ref, RunOp, Send, Waiting
 from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, NonNegativeFloat, NonNegativeInts, Round, ShortStr
-from fog_learning.protocols.consensus.share_channel import PLAIN_SHARE_CHANNEL, PublicCopies, ShareChannel
+from fog_learning.protocols.consensus.share_channel import PublicCopies
 
 MAX_MASS: Final = 2.0**53
 """The upper limit on the mass of any member."""
@@ -107,11 +107,6 @@ class ConsensusState(Struct):
     is_final: bool = False
     """Whether the epoch is one of `gossip`, which is never extended, so that its last op may round the value."""
 
-    @property
-    def channel(self) -> ShareChannel:
-        """Builds the ops for compressed or for plain shares."""
-        return self.public_copies or PLAIN_SHARE_CHANNEL
-
     def begin_epoch(
         self,
         epoch: Epoch,
@@ -157,7 +152,8 @@ class ConsensusState(Struct):
             return [RunOp("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, output_handles)]
         inputs = {"weights": weights, "before": weights_before}
         params: OpParams = {"n": float(n), "gain": gain, "last": int(not iterations)}
-        return [self.channel.pair_op(inputs, ("paired", *epoch), params, output_handles)]
+        op = RunOp("pair", inputs, ("paired", *epoch), params, output_handles)
+        return [self.public_copies.pair_op(op) if self.public_copies else op]
 
     def extend(self, iterations: int) -> list[Command]:
         """Continue until `iterations` iterations are done in total."""
@@ -188,7 +184,8 @@ class ConsensusState(Struct):
             case ("paired", *epoch) if tuple(epoch) == self.epoch and self.phase == "pairing":
                 self.value = event.refs["value"]
                 self.sent_value = event.refs["sent"]
-                self.channel.on_op_completed(event)
+                if self.public_copies:
+                    self.public_copies.on_op_completed(event)
                 return self._send_shares()
             case ("mixed", self.iteration, *epoch) if tuple(epoch) == self.epoch and self.phase == "mixing":
                 self.value = event.refs["value"]
@@ -202,7 +199,8 @@ class ConsensusState(Struct):
                     self.phase = "waiting"
                     self.got_invalid_share = True
                     return []
-                self.channel.on_op_completed(event)
+                if self.public_copies:
+                    self.public_copies.on_op_completed(event)
                 self.last_change_norm = metrics.get("change", 0.0)
                 self.mass += sum(
                     metrics.get(f"kept{i}", 1.0) * w * (share.mass - self.mass)
@@ -281,7 +279,8 @@ class ConsensusState(Struct):
         if self.is_final and is_last_iteration:
             params["last"] = 1
         tag: tuple[str | int, ...] = ("mixed", self.iteration, *self.epoch)
-        return [self.channel.mix_op(refs, tag, params, output_handles, is_last_iteration)]
+        op = RunOp("mix", refs, tag, params, output_handles)
+        return [self.public_copies.mix_op(op, is_last_iteration) if self.public_copies else op]
 
     def _drop_used_shares(self) -> None:
         for sender in list(self.inbox):

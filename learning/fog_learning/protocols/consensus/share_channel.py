@@ -1,7 +1,7 @@
-"""How neighbours exchange their values (*shares*) in a consensus: uncompressed, or compressed by CHOCO-Gossip.
+"""How neighbours compress the values (*shares*) that they exchange in a consensus, by CHOCO-Gossip.
 
-A channel decides what is sent. It holds only refs to tensors, and returns requests to run ops: one that makes the
-node's first share (`pair`), and one for each iteration (`mix`).
+`PublicCopies` holds only refs to tensors. It replaces the two ops of a plain consensus: the one that makes the node's
+first share (`pair`), and that of each iteration (`mix`).
 
 CHOCO-Gossip (Koloskova, Stich and Jaggi 2019) is used in the form that keeps three vectors. A node's *public copy* x̂_i
 is the sum of all changes q_i that it has sent. With the compressor C and the mixing weights W, one iteration is
@@ -25,11 +25,10 @@ training, so `gain` scales the change that training made. `?` marks an optional 
 
 from __future__ import annotations
 
-from typing import ClassVar, Final
-
 from msgspec import Struct, field
+from msgspec.structs import replace
 
-from fog_common.runtime.machine import Handle, OpCompleted, OpParams, Ref, RunOp, Tag
+from fog_common.runtime.machine import OpCompleted, OpParams, Ref, RunOp
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.rounds.op_inputs import present_refs
 
@@ -51,48 +50,8 @@ def default_consensus_step(scheme: Scheme) -> float | None:
     return None
 
 
-class ShareChannel(Struct):
-    """The channel that sends a node's shares uncompressed. Its docstrings describe the interface."""
-
-    first_op: ClassVar[str] = "init"
-    """The op that creates the initial model."""
-    is_stateless: ClassVar[bool] = True
-    """Whether a share is independent of earlier ones, so that it is still valid after `restart`."""
-
-    def restart(self, common_model: Ref | None = None) -> None:
-        """Start again with a new set of links. `common_model` is a model that all nodes have, if there is one."""
-
-    def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
-        """Return the op that makes the first share of a consensus.
-
-        `refs` are its input tensors and `params` its scalars. `tag` comes back with its result, and `output_handles`
-        are the in-process names under which its outputs are stored.
-        """
-        return RunOp("pair", refs, tag, params, output_handles)
-
-    def mix_op(
-        self,
-        refs: dict[str, Ref],
-        tag: Tag,
-        params: OpParams,
-        output_handles: dict[str, Handle],
-        is_last_iteration: bool,
-    ) -> RunOp:
-        """Return the op that mixes an iteration's shares and makes the next. The arguments are as in `pair_op`."""
-        return RunOp("mix", refs, tag, params, output_handles)
-
-    def on_op_completed(self, event: OpCompleted) -> None:
-        """Store the outputs of a `pair_op` or `mix_op` whose result is used."""
-
-
-PLAIN_SHARE_CHANNEL: Final = ShareChannel()
-
-
-class PublicCopies(ShareChannel):
+class PublicCopies(Struct):
     """The channel that sends compressed changes of the node's public copy."""
-
-    first_op: ClassVar[str] = "first_reference"  # like `init`, but also returns the digest of the model
-    is_stateless: ClassVar[bool] = False
 
     scheme: Scheme
     consensus_step: float = field(name="step")
@@ -106,45 +65,32 @@ class PublicCopies(ShareChannel):
     """Whether the changes of the current iteration are sent uncompressed."""
 
     def restart(self, common_model: Ref | None = None) -> None:
+        """Start again with a new set of links. `common_model` is a model that all nodes have, if there is one."""
         self.public_copy = common_model
         self.disagreement = None
         self.is_uncompressed = False
 
-    def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
+    def pair_op(self, plain_op: RunOp) -> RunOp:
         self.is_uncompressed = self.public_copy is None
-        return RunOp(
-            "public_pair",
-            refs | self._state_refs(),
-            tag,
-            params | {"scheme": self._current_scheme(), "seed": self.seed},
-            output_handles,
-        )
+        return self._public_form(plain_op, {})
 
-    def mix_op(
-        self,
-        refs: dict[str, Ref],
-        tag: Tag,
-        params: OpParams,
-        output_handles: dict[str, Handle],
-        is_last_iteration: bool,
-    ) -> RunOp:
-        params = params | {
-            "step": self.consensus_step,
-            "scheme": self._current_scheme(),
-            "next": "" if is_last_iteration else str(self.scheme),
-            "seed": self.seed,
-        }
-        return RunOp("public_mix", refs | self._state_refs(), tag, params, output_handles)
+    def mix_op(self, plain_op: RunOp, is_last_iteration: bool) -> RunOp:
+        next_scheme = "" if is_last_iteration else str(self.scheme)
+        return self._public_form(plain_op, {"step": self.consensus_step, "next": next_scheme})
 
     def on_op_completed(self, event: OpCompleted) -> None:
+        """Store the outputs of a `pair_op` or `mix_op` whose result is used."""
         self.public_copy = event.refs["public"]
         self.seed += 1
         if "pull" in event.refs:
             self.disagreement = event.refs["pull"]
             self.is_uncompressed = False
 
-    def _current_scheme(self) -> str:
-        return str(Scheme() if self.is_uncompressed else self.scheme)  # the default Scheme does not compress
-
-    def _state_refs(self) -> dict[str, Ref]:
-        return present_refs(public=self.public_copy, pull=self.disagreement)
+    def _public_form(self, plain_op: RunOp, params: OpParams) -> RunOp:
+        scheme = Scheme() if self.is_uncompressed else self.scheme  # the default Scheme does not compress
+        return replace(
+            plain_op,
+            op=f"public_{plain_op.op}",
+            refs=plain_op.refs | present_refs(public=self.public_copy, pull=self.disagreement),
+            numbers=plain_op.numbers | params | {"scheme": str(scheme), "seed": self.seed},
+        )

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from msgspec import UNSET, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
@@ -247,7 +247,7 @@ class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChanne
         return None
 
 
-class SecureStarServerChannel:
+class SecureStarServerChannel(Struct):
     """The channel that collects updates by secure aggregation, as a masked sum (ADR 66).
 
     It delegates everything else, such as sending models, to the plain or compressed channel that it wraps.
@@ -257,12 +257,9 @@ class SecureStarServerChannel:
     min_updates = MIN_GROUP_SIZE
     takes_late_updates = False
 
-    def __init__(
-        self, inner: PlainStarServerChannel, secure_sum: SecureServerChannel, state: ServerWithChannel
-    ) -> None:
-        self.inner = inner
-        self.secure_sum = secure_sum
-        self.state = state
+    inner: PlainStarServerChannel
+    secure_sum: SecureServerChannel
+    state: ServerWithChannel
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)

@@ -220,7 +220,7 @@ class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
         return [sent.round for sent in self.residual.sent_updates]
 
 
-class SecureTrainerChannel:
+class SecureTrainerChannel(Struct):
     """The channel that holds each update back for secure aggregation (ADR 66).
 
     It delegates everything else, such as obtaining models, to the plain or compressed channel that it wraps.
@@ -228,10 +228,9 @@ class SecureTrainerChannel:
 
     keeps_model = True
 
-    def __init__(self, inner: PlainTrainerChannel, secure_sum: SecureClientChannel, state: TrainerWithChannel) -> None:
-        self.inner = inner
-        self.secure_sum = secure_sum
-        self.state = state
+    inner: PlainTrainerChannel
+    secure_sum: SecureClientChannel
+    state: TrainerWithChannel
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)

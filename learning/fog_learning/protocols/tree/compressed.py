@@ -11,34 +11,28 @@ request.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
-from msgspec import field
+from msgspec import Struct, field
 
 from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Handle,
     Joined,
     Left,
-    Metrics,
     OpCompleted,
     OpFailed,
-    Ref,
     Restored,
     RunOp,
     Send,
-    Tag,
 )
 from fog_learning.compression.change_log import ChangeLog, HeldModel
-from fog_learning.compression.channel import CompressedClientChannel, decode_update_op, merge_decoded_op
-from fog_learning.compression.error_feedback import SentUpdate
+from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
-from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
+from fog_learning.protocols.tree.channel import MemberChannel, ReceiveResult
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import (
     Call,
@@ -74,8 +68,8 @@ def sender_key(slot: int, task: str) -> str:
     return task if slot < 0 else str(slot)
 
 
-class CompressedHeadChannel(HeadChannel, dict=True):
-    """The head's end, which forwards the root's encoded changes and decodes the members' updates.
+class CompressedHeadChannel(Struct, dict=True):
+    """The head's end, which forwards the root's encoded changes and tracks the ids of the members' updates.
 
     The head must pass every event to `receive` first.
     """
@@ -123,18 +117,14 @@ class CompressedHeadChannel(HeadChannel, dict=True):
         self.receipts = dict(receipts)
         self.update_ids = {}
 
-    def status_note(self) -> str:
-        return "compressed"
-
     # -- down ------------------------------------------------------------------------------
 
     def send_calls(
-        self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True
+        self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex
     ) -> list[Command]:
         """Send the calls in encoded form.
 
-        `latest=True` makes a message replace an earlier one that is still queued. That is always safe here, because no
-        member relays an encoded call.
+        Each replaces an earlier one that is still queued. That is always safe, because no member relays an encoded call.
         """
         receipts_by_member = self._receipts_by_member(children, subtrees) if calls else {}
         return [
@@ -188,22 +178,8 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
     # -- up --------------------------------------------------------------------------------
 
-    def add_update_op(
-        self,
-        aggregation: Aggregation,
-        name: str,
-        update: MemberUpdate,
-        subtrees: SubtreeIndex,
-        template: Ref,
-        running_sum: Handle,
-        tag: Tag,
-        excluded_blocks: str,
-    ) -> tuple[RunOp, Ref | None]:
-        """Return the op that decodes an update, and keep the update ids of the senders that the member may report.
-
-        `template` is a model with the expected tensor names and shapes. With a plain mean, the op adds the update to
-        `running_sum`. Any other aggregation rule needs each update under a name of its own.
-        """
+    def record_update_ids(self, name: str, update: MemberUpdate, subtrees: SubtreeIndex) -> None:
+        """Keep the update ids of the senders that this member may report."""
         slots = {str(slot) for slot in update.slots}
         is_member_a_head = name in subtrees.parent_by_head
         self.update_ids[name] = {
@@ -211,27 +187,6 @@ class CompressedHeadChannel(HeadChannel, dict=True):
             for key, update_id in (update.update_ids or {}).items()
             if key in slots or (is_member_a_head and key in subtrees.parent_by_head)
         }
-        target_handle = running_sum if aggregation.sums_updates_on_arrival else Handle(f"{running_sum.name}-{name}")
-        return decode_update_op(
-            aggregation,
-            (update.weights, float(update.examples)),
-            template,
-            target_handle,
-            tag,
-            self.base,
-            self.allowed_schemes,
-        )
-
-    def merge_op(
-        self,
-        aggregation: Aggregation,
-        models: Sequence[tuple[Ref, float]],
-        template: Ref,
-        running_sum: Handle | None,
-        tag: Tag,
-        excluded_blocks: str,
-    ) -> RunOp:
-        return merge_decoded_op(aggregation, models, template, running_sum, tag)
 
     def update_ids_of(self, members: Iterable[str]) -> dict[str, UpdateId]:
         """Return the update ids of all senders that have contributed to the updates of these members."""
@@ -239,13 +194,13 @@ class CompressedHeadChannel(HeadChannel, dict=True):
 
 
 class CompressedMemberChannel(MemberChannel):
-    """The member's end, which rebuilds the root's reference model and encodes a trainer's updates.
+    """The member's end, which rebuilds the root's reference model.
 
     It also accepts plain calls, because a job may leave its lowest clusters uncompressed, and a trainer may move
     between the two kinds of cluster.
 
-    `client` does the coding. Its `follower` holds the rebuilt models, which the op tagged "followed" advances, and its
-    `residual` holds what compression has left out of earlier updates.
+    `client` encodes the member's updates. Its `follower` holds the rebuilt models, which the op tagged "followed"
+    advances, and its `residual` holds what compression has left out of earlier updates.
     """
 
     client: CompressedClientChannel = field(name="channel")
@@ -263,10 +218,6 @@ class CompressedMemberChannel(MemberChannel):
     def receipts(self) -> dict[str, Receipt]:
         """The receipts in the newest call."""
         return {} if self.call is None else self.call.receipts
-
-    @property
-    def is_stateless(self) -> bool:
-        return False
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         match event:
@@ -339,17 +290,3 @@ class CompressedMemberChannel(MemberChannel):
             evaluate=call.evaluate,
             steps=call.steps,
         )
-
-    def find_for_resend(self, call: Call) -> SentUpdate | None:
-        return self.client.find_for_resend(call.round_number, call.model) if call.model else None
-
-    def skip_training_op(self, call: Call, tag: Tag) -> RunOp | None:
-        return self.client.skip_training_op(call.round_number, call.model, tag) if call.model else None
-
-    def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
-        if not call.model:
-            return None
-        return self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics)
-
-    def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
-        return self.client.on_encoded(call.round_number, event, now)

@@ -34,11 +34,13 @@ from fog_common.runtime.machine import (
     Peer,
     Ref,
     ReportMetric,
+    Send,
     TimerFired,
     Waiting,
 )
 from fog_common.wire.clocks import earliest
 from fog_common.wire.control.slots import Slots
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
@@ -46,13 +48,13 @@ from fog_learning.protocols.rounds.reports import LATE_UPDATE, REPEATED_UPDATE, 
 from fog_learning.protocols.rounds.slow_members import StragglerBackoff
 from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.secure.channel import (
+    CLIPPED_COUNT_METRIC,
     TOO_FEW_SUBJECT,
     AggregationFailed,
     AttemptAbandoned,
     SecureServerChannel,
     SumUnmasked,
 )
-from fog_learning.protocols.tree.channel import PLAIN_HEAD_CHANNEL, HeadChannel
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
 from fog_learning.protocols.tree.evaluation import EvaluationMode, EvaluationSums
 from fog_learning.protocols.tree.messages import (
@@ -71,7 +73,6 @@ from fog_learning.protocols.tree.messages import (
 )
 from fog_learning.protocols.tree.mode_choice import ModeChooser
 from fog_learning.protocols.tree.round_call import CallState, Cohort, with_random_first
-from fog_learning.protocols.tree.secure import SecureHeadChannel
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
 from fog_learning.protocols.tree.update_intake import UpdateIntake
 
@@ -172,19 +173,9 @@ class ClusterHead(Struct):
     backed_off: tuple[str, ...] = field(default=(), name="left_out")
     """The members that the open round did not call because they are stragglers in back-off."""
     secure_sum: SecureServerChannel | UnsetType = field(default=UNSET, name="secure")
-    """The state of secure aggregation, which `channel` wraps."""
+    """With secure aggregation, collects the sum of the trainers' masked updates. Heads send their means as usual."""
     checkpoint_label: int | UnsetType = field(default=UNSET, name="label")
     """With secure aggregation, the label (sequence number) of the checkpoint that will hold the masked sum."""
-
-    @property
-    def channel(self) -> HeadChannel | SecureHeadChannel:
-        """The object that decides how calls and updates travel: plain, compressed or masked."""
-        return SecureHeadChannel(self._inner_channel, self.secure_sum) if self.secure_sum else self._inner_channel
-
-    @property
-    def _inner_channel(self) -> HeadChannel:
-        """The part of `channel` that carries calls and unmasked updates."""
-        return self.intake.compressed or PLAIN_HEAD_CHANNEL
 
     def set_checkpoint_label(self, label: int) -> None:
         """Set the label for a checkpoint in the middle of a round. Only a head with secure aggregation makes one."""
@@ -345,7 +336,7 @@ class ClusterHead(Struct):
     def wake_time(self) -> float | None:
         """Return the job time at which the owner must call `on_timer`, or None if no timer is needed."""
         adaptive_deadline_at, fixed_deadline_at = self.closing_policy.wake_times()
-        times = [adaptive_deadline_at, self.channel.wake_time()]
+        times = [adaptive_deadline_at, self.secure_sum.wake_time() if self.secure_sum else None]
         if self.phase == "gathering":
             times.append(fixed_deadline_at)
             times += [until for name, until in self.awaited_heads.deadlines.items() if name in self.missing_members()]
@@ -390,7 +381,7 @@ class ClusterHead(Struct):
         return self._send_call(names)
 
     def _send_call(self, names: tuple[str, ...]) -> list[Command]:
-        return self.call_state.send_call(names, self.children, self._inner_channel, self.intake.subtrees)
+        return self.call_state.send_call(names, self.children, self.intake.compressed, self.intake.subtrees)
 
     def _call_unreached(self, but: Collection[str] = ()) -> list[Command]:
         """Send the Call to the missing members that may not have received it, apart from those in `but`."""
@@ -403,7 +394,9 @@ class ClusterHead(Struct):
         With `latest=True` it would replace a Call that is still queued, whose weights the member may have to relay.
         """
         calls = {name: replace(self.call_state.call_for(name), base=base) for name in names}
-        return self._inner_channel.send_calls(calls, self.children, self.intake.subtrees, latest=False)
+        if self.intake.compressed:
+            return self.intake.compressed.send_calls(calls, self.children, self.intake.subtrees)
+        return [Send(name, call) for name, call in calls.items()]
 
     # -- a round opens ---------------------------------------------------------------------
 
@@ -476,9 +469,9 @@ class ClusterHead(Struct):
         """Choose between vertical and d2d averaging for the members called so far."""
         call_state = self.call_state
         size_bytes = self._model_bytes
-        channel = self.channel
-        channel.reset()
-        if any(map(channel.masks_member, self.children.values())):
+        if self.secure_sum:
+            self.secure_sum.reset()
+        if any(map(self._masks_member, self.children)):
             call_state.d2d = False
             self.mode_chooser.reason = "secure aggregation"
             return
@@ -553,16 +546,12 @@ class ClusterHead(Struct):
 
     def _answers_with_ready(self, name: str) -> bool:
         """Whether the member answers the call with Ready and keeps its weights on its node."""
-        return (
-            self.call_state.d2d
-            or self.call_state.evaluate == "only"
-            or (name in self.children and self.channel.masks_member(self.children[name]))
-        )
+        return self.call_state.d2d or self.call_state.evaluate == "only" or self._masks_member(name)
 
     def _receive_answer(self, sender: str, message: Ready | MemberUpdate, now: float) -> list[Command]:
         """Count a member's answer to the Call, unless it is late, repeated or invalid."""
         call_state = self.call_state
-        if sender not in self.children and self.channel.is_masked(message.slots):
+        if sender not in self.children and self._is_masked(message.slots):
             return []
         is_open = self.phase in ("gathering", "agreeing")
         if message.round_number < call_state.round_number or not is_open:
@@ -600,9 +589,7 @@ class ClusterHead(Struct):
     def _add_update_op(self, name: str, update: MemberUpdate) -> Command:
         running_sum = Handle(f"sum{self.call_state.round_number}-{self.open_count}")
         tag = ("added", self.call_state.round_number, self.open_count, name)
-        return self.intake.add_update_op(
-            self._inner_channel, name, update, self.call_state.template, running_sum, tag, self.excluded_blocks
-        )
+        return self.intake.add_update_op(name, update, self.call_state.template, running_sum, tag, self.excluded_blocks)
 
     def _on_member_error(self, name: str, reason: str, now: float) -> list[Command]:
         self.errors_by_member[name] = reason
@@ -619,7 +606,7 @@ class ClusterHead(Struct):
     # -- a round closes --------------------------------------------------------------------
 
     def on_timer(self, now: float) -> list[Command]:
-        return self.handle_channel_event(TimerFired(), now) if self.channel.is_collecting else self._close_if_ready(now)
+        return self.handle_channel_event(TimerFired(), now) if self.is_collecting else self._close_if_ready(now)
 
     def missing_members(self) -> tuple[str, ...]:
         """Return the called members whose answers are outstanding: live ones, and lost heads that are still awaited."""
@@ -684,15 +671,12 @@ class ClusterHead(Struct):
     def _close_round(self, now: float) -> list[Command]:
         self.closing_policy.close()
         masked = self._masked_answers()
-        if len(masked) >= MIN_GROUP_SIZE:
+        if self.secure_sum and len(masked) >= MIN_GROUP_SIZE:
             self.phase = "averaging"
             instance = (self.own_lineage[0], self.own_lineage[1])
-            return self.channel.begin_masked_sum(
-                self.call_state.round_number,
-                instance,
-                self.checkpoint_label or 0,
-                masked,
-                now,
+            ready = {name: (answer.slots.members[0], answer.examples) for name, answer in masked.items()}
+            return self.secure_sum.begin_attempt(
+                self.call_state.round_number, instance, self.checkpoint_label or 0, ready, now
             )
         if not self._has_usable_answers():
             if self.errors_by_member and not self.missing_members():
@@ -711,7 +695,7 @@ class ClusterHead(Struct):
             return self._start_consensus(now)
         self.phase = "averaging"
         tag = ("mean", self.call_state.round_number, self.open_count)
-        return [self.intake.merge_op(self._inner_channel, self.call_state.template, tag, self.excluded_blocks)]
+        return [self.intake.merge_op(self.call_state.template, tag, self.excluded_blocks)]
 
     def on_op_completed(self, event: OpCompleted) -> list[Command]:
         awaits_result = self.phase in ("averaging", "joining")
@@ -774,7 +758,11 @@ class ClusterHead(Struct):
             )
         else:
             result = ClusterResult.from_inputs(weights, counted_inputs, None)
-        self.result = replace(result, metrics=result.metrics | self.channel.round_metrics(self.answers.values()))
+        # The number of values that were clipped for masking adds up over clusters, whereas other metrics are means.
+        clipped_counts = (answer.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for answer in self.answers.values())
+        if self.secure_sum and (total := sum(count for count in clipped_counts if is_number_in_range(count, 0.0))):
+            result.metrics[CLIPPED_COUNT_METRIC] = total
+        self.result = result
         if self.intake.member_models:
             # The aggregation rule has kept each member's model. Pass the (model, input) pairs on in the order of slots.
             member_models = sorted(
@@ -797,12 +785,40 @@ class ClusterHead(Struct):
 
     # -- masked updates: the channel collects their sum ------------------------------------
 
+    @property
+    def is_collecting(self) -> bool:
+        return self.secure_sum is not UNSET and self.secure_sum.busy
+
+    def is_channel_event(self, event: Event) -> bool:
+        """Whether the event is a message or an op result that belongs to the masked sum."""
+        return self.secure_sum is not UNSET and self.secure_sum.can_handle(event)
+
+    def _masks_member(self, name: str) -> bool:
+        """Whether this member only reports that its update is ready, and later adds it to the masked sum."""
+        return self.secure_sum is not UNSET and name in self.children and not self.children[name].is_head
+
+    def _is_masked(self, slots: Slots) -> bool:
+        """Whether an answer for these slots stands for a masked update. That of a head has MIN_GROUP_SIZE or more."""
+        return self.secure_sum is not UNSET and len(slots) <= 1
+
     def handle_channel_event(self, event: Event, now: float) -> list[Command]:
         """Pass an event to the channel, and continue the round if the event has ended the masked sum."""
-        template = None if self.call_state.evaluate == "only" else self.call_state.weights
-        commands, outcome = self.channel.handle(event, self.children, template, now)
-        match outcome:
-            case SumUnmasked():
+        if not (channel := self.secure_sum):
+            return []
+        match event:
+            # Once the set of members in the sum is final, a trainer that has moved to another cluster matters too,
+            # because it may still hold shares of their secret keys.
+            case Joined(peer) if peer.task in self.children or channel.is_set_final:
+                commands = channel.on_joined(peer.task)
+            case Left(peer):
+                commands = channel.on_left(peer.task, now)
+            case TimerFired():
+                commands = channel.on_timer(now)
+            case _:
+                template = None if self.call_state.evaluate == "only" else self.call_state.weights
+                commands = channel.handle(event, template, now)
+        match channel.take_outcome():
+            case SumUnmasked() as outcome:
                 commands += self._on_secure_sum(outcome, now)
             case AttemptAbandoned(dropped):
                 commands += self._gather_again(dropped, now)
@@ -811,12 +827,11 @@ class ClusterHead(Struct):
         return commands
 
     def _masked_answers(self) -> dict[str, MemberInput]:
-        channel = self.channel
-        return {name: answer for name, answer in self.answers.items() if channel.is_masked(answer.slots)}
+        return {name: answer for name, answer in self.answers.items() if self._is_masked(answer.slots)}
 
     def _drop_masked_answer(self, name: str) -> None:
         """Forget a member's masked answer. The update stays on its node, so it is lost with the member's instance."""
-        if self.phase == "gathering" and name in self.answers and self.channel.is_masked(self.answers[name].slots):
+        if self.phase == "gathering" and name in self.answers and self._is_masked(self.answers[name].slots):
             del self.answers[name]
 
     def _gather_again(self, dropped: dict[str, str], now: float) -> list[Command]:
@@ -910,17 +925,16 @@ class ClusterHead(Struct):
             self.children, self.intake.strikes.node_by_task, self.closing_policy.stragglers, may_accept_late=False
         )
         return join_notes(
-            mode_note,
-            self.channel.status_note(),
-            self.intake.status_note(),
-            backoff_note,
-            self.channel.problem_note(),
+            mode_note, self.intake.status_note(), backoff_note, self.secure_sum.status_note() if self.secure_sum else ""
         )
 
     def waiting(self) -> Waiting | None:
         """Describe what the round is waiting for, for the job's status."""
         since = self.closing_policy.opened_at
-        if waiting := self.channel.waiting(self.is_stalled(), len(self.answers), self.empty_members, since):
+        if self.secure_sum and self.is_stalled() and (self.answers or self.empty_members):
+            what = f"a cluster with enough {TOO_FEW_SUBJECT}"
+            return Waiting(what, len(self.answers), MIN_GROUP_SIZE, self.empty_members, since)
+        if self.secure_sum and (waiting := self.secure_sum.waiting()):
             return waiting
         if self.phase in ("agreeing", "pulling"):
             return self.consensus.waiting(self.phase == "pulling", since)

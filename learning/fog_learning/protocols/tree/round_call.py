@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Command, Ref, Send
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.movement.messages import LostTrainer
-from fog_learning.protocols.tree.channel import HeadChannel
+from fog_learning.protocols.tree.compressed import CompressedHeadChannel
 from fog_learning.protocols.tree.evaluation import EvaluationMode
 from fog_learning.protocols.tree.messages import Call, Child, Lineage, RelayRequest
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
@@ -229,7 +229,11 @@ class CallState(Struct):
         )
 
     def send_call(
-        self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, subtrees: SubtreeIndex
+        self,
+        names: tuple[str, ...],
+        children: Mapping[str, Child],
+        channel: CompressedHeadChannel | UnsetType,
+        subtrees: SubtreeIndex,
     ) -> list[Command]:
         """Return the commands that send the Call to the members `names`.
 
@@ -264,7 +268,11 @@ class CallState(Struct):
                 direct_targets = [name for name in direct_targets[1:] if name not in relay_targets]
         for name in direct_targets:
             self.add_holder(name)
-        commands += channel.send_calls({name: self.call_for(name) for name in direct_targets}, children, subtrees)
+        calls = {name: self.call_for(name) for name in direct_targets}
+        if channel:
+            commands += channel.send_calls(calls, children, subtrees)
+        else:
+            commands += [Send(name, call, latest=True) for name, call in calls.items()]
         for name in names:
             if name in self.relay_by_member:
                 call = replace(self.call_for(name), is_relayed=True)

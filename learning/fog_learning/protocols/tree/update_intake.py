@@ -15,17 +15,17 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Handle, Ref, RunOp, Tag
 from fog_common.wire.control.slots import Slots
+from fog_learning.compression.channel import decode_update_op, merge_decoded_op
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import LostTrainer
 from fog_learning.protocols.rounds.reports import join_notes
 from fog_learning.protocols.rounds.sampling import SlotObservation
 from fog_learning.protocols.rounds.strikes import StrikeCounter
-from fog_learning.protocols.tree.channel import HeadChannel
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel
 from fog_learning.protocols.tree.messages import Child, MemberInput, MemberUpdate, Ready
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
-from fog_learning.strategies.commands import too_few_updates_note
+from fog_learning.strategies.commands import accept_update_op, merge_updates_op, too_few_updates_note
 
 FOREIGN_SLOTS_REASON: Final = "it includes slots of other clusters"
 DUPLICATE_SLOT_REASON: Final = "another member has one of its slots in this round"
@@ -164,7 +164,6 @@ class UpdateIntake(Struct):
 
     def add_update_op(
         self,
-        channel: HeadChannel,
         name: str,
         update: MemberUpdate,
         template: Ref,
@@ -175,14 +174,22 @@ class UpdateIntake(Struct):
         """Return the op that checks an update, and adds it to the sum unless the aggregation rule keeps each model.
 
         Args:
-            channel: Builds the op, which depends on whether updates are compressed.
             template: A model with the tensor names and shapes that the update must have.
             running_sum: The in-process name under which the sum is stored.
             excluded_blocks: The comma-separated names of the top-level layers that the update leaves out.
         """
-        op, kept_model = channel.add_update_op(
-            self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks
-        )
+        aggregation = self.aggregation
+        weighted = (update.weights, update.examples)
+        if links := self.compressed:
+            links.record_update_ids(name, update, self.subtrees)
+            # A rule that keeps each decoded update needs it under a name of its own.
+            target = running_sum if aggregation.sums_updates_on_arrival else Handle(f"{running_sum.name}-{name}")
+            op, kept_model = decode_update_op(
+                aggregation, weighted, template, target, tag, links.base, links.allowed_schemes
+            )
+        else:
+            op = accept_update_op(aggregation, weighted, template, running_sum, tag, excluded_blocks)
+            kept_model = None if aggregation.sums_updates_on_arrival else update.weights
         # After a restore in the middle of a round, the sum so far is a Blob, the serialised bytes in the checkpoint.
         if isinstance(self.running_sum, Blob):
             op = replace(op, refs={**op.refs, "sum": self.running_sum})
@@ -201,20 +208,17 @@ class UpdateIntake(Struct):
             return False
         return self.strikes.record_refusal(name, reason)
 
-    def merge_op(self, channel: HeadChannel, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
+    def merge_op(self, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
         """Return the op that merges the round's updates into one model. The arguments are as in `add_update_op`."""
         assert not isinstance(self.running_sum, Blob)
-        return channel.merge_op(
-            self.aggregation,
-            [self.member_models[name] for name in sorted(self.member_models)],
-            template,
-            self.running_sum,
-            tag,
-            excluded_blocks,
-        )
+        models = [self.member_models[name] for name in sorted(self.member_models)]
+        if self.compressed:
+            return merge_decoded_op(self.aggregation, models, template, self.running_sum, tag)
+        return merge_updates_op(self.aggregation, models, template, self.running_sum, tag, excluded_blocks)
 
     def status_note(self) -> str:
         return join_notes(
+            "compressed" if self.compressed else "",
             self.strikes.status_note(),
             self.last_dispute,
             too_few_updates_note(self.aggregation, self.last_underfilled_round),
