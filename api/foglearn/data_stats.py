@@ -1,7 +1,7 @@
 """Collects statistics of a data set from the nodes that have it, for `Fleet.data_stats` and `fogctl data stats`.
 
 In the first round, each node summarises its columns. The client derives common limits of histogram bins from these,
-and in the second round each node counts its values into those bins. A single node does both at once.
+and in the second round each node counts its values into those bins.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from fog_common.identity.envelopes import open_envelope, seal_envelope
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.requests import ListNodes, ReadDataStats
-from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS, DatasetSummary, StatsRequest
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import format_list, printable
@@ -60,13 +59,10 @@ def data_stats(
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
     format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
     holders = _nodes_to_ask(client, name, nodes)
-    collector = StatsCollector(client, StatsRequest("", name, " ".join(label.split()), min_rows, format_keys), wait_s)
-    log(f"reading {printable(name, 64)} on {format_list([*holders])}")
-    # For an offline node, the coordinator tells at once why it does not answer, unless it has just returned.
-    collector.run_round({node: None for node, state in holders.items() if state == OFFLINE})
-    online = [node for node, state in holders.items() if state != OFFLINE]
-    is_alone = len(online) == 1 and not collector.summaries
-    collector.run_round(dict.fromkeys(online), is_alone)
+    request = StatsRequest("", name, " ".join(label.split()), min_rows, format_keys)
+    collector = StatsCollector(client, request, wait_s)
+    log(f"reading {printable(name, 64)} on {format_list(holders)}")
+    collector.run_round(dict.fromkeys(holders))
     limits = bin_limits(collector.summaries)
     limits_by_node = {}
     for node, summary in collector.summaries.items():
@@ -75,7 +71,7 @@ def data_stats(
             column_name: limits[column_name] for column_name in numeric_columns if column_name in limits
         }:
             limits_by_node[node] = msgspec.msgpack.encode(node_limits)
-    if limits_by_node and not is_alone:
+    if limits_by_node:
         log("counting the histograms")
         collector.run_round(limits_by_node)
     return build_stats_report(name, collector.summaries, limits, min_rows, collector.failures)
@@ -91,15 +87,15 @@ def summarise_tables(
     return collector.summaries
 
 
-def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> dict[str, str]:
-    """Return the state of each requested node, or else of all with the data set. Raise ConfigError if one lacks it."""
+def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> list[str]:
+    """Return the requested nodes, or else all that have the data set. Raise ConfigError if one of them lacks it."""
     nodes = [node for node in client.ask(ListNodes()).nodes if not node.revoked]
-    holders = {node.node: node.state for node in nodes if name in node.datasets}
+    holders = [node.node for node in nodes if name in node.datasets]
     if not holders:
         raise ConfigError(missing_dataset_message(name, nodes))
     if nodes_without_data := [node for node in requested_nodes if node not in holders]:
-        raise ConfigError(f"{name} is not on {format_list(nodes_without_data)}, but on {format_list([*holders])}")
-    return {node: holders[node] for node in sorted(requested_nodes)} or holders
+        raise ConfigError(f"{name} is not on {format_list(nodes_without_data)}, but on {format_list(holders)}")
+    return sorted(set(requested_nodes)) or holders
 
 
 class StatsCollector:
@@ -114,7 +110,7 @@ class StatsCollector:
         self.summaries: dict[str, DatasetSummary] = {}
         self.failures: list[NodeFinding] = []
 
-    def run_round(self, limits: Mapping[str, bytes | None], is_alone: bool = False) -> None:
+    def run_round(self, limits: Mapping[str, bytes | None]) -> None:
         """Ask the nodes in `limits`, each with its encoded bin limits, until all have answered or been given up on."""
         unasked = iter(limits)
         pending = dict[str, tuple[StatsRequest, float]]()
@@ -123,8 +119,7 @@ class StatsCollector:
             while done_count < len(limits):
                 report(done_count, len(limits))
                 for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):
-                    request = replace(self._request_for(node, limits[node]), is_alone=is_alone or msgspec.UNSET)
-                    pending[node] = (request, self._client.now() + self._wait_s)
+                    pending[node] = (self._request_for(node, limits[node]), self._client.now() + self._wait_s)
                 for node, (request, deadline) in list(pending.items()):
                     relayed = self._client.ask(ReadDataStats(node, request))
                     if relayed.answer is not None or relayed.absent or self._client.now() >= deadline:

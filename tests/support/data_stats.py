@@ -74,8 +74,6 @@ class DirectStatsClient:
         self.withholding = withholding
         self.keys = {node: keyring(authority, node) for node in paths} if authority else {}
         self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
-        self.states: dict[str, str] = {}
-        """What the list of nodes says, if not "online". A node that is not in `paths` does not answer."""
         self.messages: list[StatsQuery | StatsAnswer] = []
         self.intercept: Callable[[Any], Any] = lambda message: message
         """Receives each query and each answer, and returns the message to pass on in its place."""
@@ -92,14 +90,9 @@ class DirectStatsClient:
     def ask(self, request: ListNodes | ReadDataStats) -> Any:
         if isinstance(request, ListNodes):
             return SimpleNamespace(
-                nodes=[
-                    SimpleNamespace(node=node, state=state, datasets=("machines",), revoked=False)
-                    for node, state in (dict.fromkeys(self.paths, "online") | self.states).items()
-                ]
+                nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths]
             )
         node = request.node
-        if node not in self.paths:
-            return RelayedStats(absent="offline")
         decoded_request = config.convert(msgspec.to_builtins(request), ReadDataStats)
         query = self.intercept(StatsQuery("ada", decoded_request.ask))
         work_item = StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding)

@@ -22,7 +22,7 @@ from fog_agent.daemon.messaging import AgentMessaging, PublishEffect
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
 from fog_agent.daemon.node.capture_expiry import expire_in_child
 from fog_agent.daemon.node.damaged_stores import check_damaged_stores
-from fog_agent.daemon.node.data_stats import measure_in_background
+from fog_agent.daemon.node.data_stats import StatsReader
 from fog_agent.daemon.node.dataset_contents import DatasetsInspected, inspect_in_background
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.log_sender import LogSender
@@ -138,6 +138,7 @@ class Daemon:
         core.enforcer.resume(time.monotonic(), time.time(), self._traffic_file.usage)
         core.link.absence_reason = self._traffic_file.absence_reason
         self._log_sender = LogSender(config, state_dir.folder, inbox.put)
+        self._stats_reader = StatsReader(inbox.put)
         self._link_limits = LinkLimits()
         self._exit_requested = False
         self._next_sample_at = self._last_sample_at = self._next_expiry_at = 0.0
@@ -474,7 +475,7 @@ class Daemon:
                     case do.SendLog(query, running):
                         self._log_sender.answer(query, running)
                     case do.MeasureDataset(stats_query):
-                        measure_in_background(self._recorded.added_to(self._config), stats_query, self._inbox.put)
+                        self._stats_reader.measure(self._recorded.added_to(self._config), stats_query)
                     case do.AnswerRecordingQuery(recording_query):
                         self._recording_manager().submit(recording_query)
                     case do.ForwardExampleQuery(example_query):

@@ -96,8 +96,6 @@ class StatsRequest(Struct, frozen=True):
     """Whether the statistics of a table are to include its `patterns`."""
     outline: OutlineRequest | UnsetType = UNSET
     """Asks for the shape and the classes of a job's examples, in place of statistics."""
-    is_alone: bool | UnsetType = UNSET
-    """No other node is asked, so the bins follow from this node's moments, and its files are read only once."""
 
     def associated_data(self, content: str) -> tuple[str, ...]:
         """Return the associated data of an encrypted envelope, which then opens only if the query arrived unaltered.

@@ -1,14 +1,15 @@
 """The child process in which an agent answers a query for statistics.
 
-It reads a `StatsWorkItem` from standard input and writes a `StatsAnswer`, both as msgpack. The statistics are sealed
-for the operator here, before the agent's main process sees them.
+Its standard input is a socket, on which it answers each `StatsWorkItem` with a `StatsAnswer`, both as msgpack. The
+statistics are sealed for the operator here, before the agent's main process sees them.
 """
 
 from __future__ import annotations
 
 import os
-import sys
+import socket
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,6 +19,7 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.envelopes import open_envelope, seal_envelope
 from fog_common.identity.interfaces import IdentityKeys
+from fog_common.system.framing import receive_frame, send_frame
 from fog_common.wire.data.data_stats import (
     MAX_STATS_BYTES,
     BinLimits,
@@ -30,8 +32,14 @@ from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
 
+if TYPE_CHECKING:
+    from fog_learning.data.stats.source import DatasetColumns
 
-def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> StatsAnswer:
+    HeldColumns = dict[str, DatasetColumns]
+    """The data set that was read last, by what decides how it is read."""
+
+
+def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None, held: HeldColumns | None = None) -> StatsAnswer:
     """Measure the data set. The answer is encrypted if the node has keys and the operator has a certificate."""
     user = order.query.user
     request = order.query.request
@@ -42,7 +50,7 @@ def answer_stats_query(order: StatsWorkItem, keys: IdentityKeys | None) -> Stats
         limits = _decode_bin_limits(request, user, keys if operator is not None else None)
     except (WireError, msgspec.DecodeError) as error:
         return StatsAnswer(order.node, request.ticket, refusal=printable(f"the query fails its check: {error}", 500))
-    content = msgspec.msgpack.encode(_summarise_dataset(order, limits))
+    content = msgspec.msgpack.encode(_summarise_dataset(order, limits, {} if held is None else held))
     if len(content) > MAX_STATS_BYTES:
         content = msgspec.msgpack.encode(
             DatasetSummary(problem=f"its columns and words take more than the {MAX_STATS_BYTES} B of an answer")
@@ -66,10 +74,11 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
     return limits
 
 
-def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
+def _summarise_dataset(
+    order: StatsWorkItem, limits: dict[str, tuple[float, float]], held: HeldColumns
+) -> DatasetSummary:
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
     from fog_learning.data.stats.measure import measure_dataset, read_dataset_columns, survey_dataset
-    from fog_learning.data.stats.pooling import bin_limits
     from fog_learning.data.stats.series_pattern import by_quantity
 
     request = order.query.request
@@ -86,11 +95,11 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
                 request.data, path, request.label, format, request.min_rows, order.withhold_classes
             )
         else:
-            source = read_dataset_columns(request.data, path, request.label, format)
-            source = source if order.withhold_classes else by_quantity(source)
+            if (key := repr((request.data, path, request.label, format))) not in held:
+                held.clear()
+                held[key] = read_dataset_columns(request.data, path, request.label, format)
+            source = held[key] if order.withhold_classes else by_quantity(held[key])
             summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
-            if request.is_alone:
-                summary = measure_dataset(source, request.min_rows, bin_limits({"": summary}), order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
         return DatasetSummary(problem=_without_values(problem_of(error).unsealed))
@@ -107,13 +116,16 @@ def _without_values(text: str) -> str:
 
 def main() -> None:
     os.nice(10)  # the node may be busy with a job
-    order = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=StatsWorkItem)
-    keys = None
-    if order.identity:  # the paths of the node's CA, certificate and key files
-        from fog_common.identity.keyring import Keyring
+    channel = socket.socket(fileno=0)
+    held: HeldColumns = {}
+    while True:  # until the agent ends this process
+        order = msgspec.msgpack.decode(receive_frame(channel), type=StatsWorkItem)
+        keys = None
+        if order.identity:  # the paths of the node's CA, certificate and key files
+            from fog_common.identity.keyring import Keyring
 
-        keys = Keyring.read(IdentityConfig(*order.identity))
-    sys.stdout.buffer.write(msgspec.msgpack.encode(answer_stats_query(order, keys)))
+            keys = Keyring.read(IdentityConfig(*order.identity))
+        send_frame(channel, msgspec.msgpack.encode(answer_stats_query(order, keys, held)))
 
 
 if __name__ == "__main__":

@@ -336,29 +336,3 @@ def test_wrong_arguments_are_refused_before_a_node_is_asked(tmp_path: Path, opti
     with pytest.raises(ConfigError, match=text):
         fleet.stats(**options)
     assert not fleet.messages
-
-
-def test_a_single_node_reads_its_files_once_for_the_same_histograms(tmp_path: Path):
-    file = write_table(tmp_path / "a.csv", sensor_columns(1))
-    alone = DirectStatsClient({"pi-1": file})
-    beside_a_node_without_rows = DirectStatsClient({"pi-1": file, "pi-2": write_table(tmp_path / "b.csv", {"a": [1]})})
-    columns = alone.stats().columns
-    assert columns == beside_a_node_without_rows.stats().columns and columns[0].histogram is not None
-    assert len(alone.messages) == 2
-
-
-def test_a_node_reads_its_files_once_if_the_others_are_offline(tmp_path: Path):
-    fleet = DirectStatsClient({"pi-1": write_table(tmp_path / "a.csv", sensor_columns(1))})
-    columns = fleet.stats().columns
-    fleet.states["pi-2"] = "offline"
-    fleet.messages.clear()
-    stats = fleet.stats()
-    assert stats.columns == columns and len(fleet.messages) == 2
-    assert [(finding.kind, finding.nodes) for finding in stats.findings] == [("no_answer", ("pi-2",))]
-
-
-def test_a_node_that_has_just_returned_shares_the_bins(tmp_path: Path):
-    fleet = DirectStatsClient({f"pi-{n}": write_table(tmp_path / f"{n}.csv", sensor_columns(n)) for n in (1, 2)})
-    columns = fleet.stats().columns
-    fleet.states["pi-1"] = "offline"
-    assert fleet.stats().columns == columns
