@@ -155,6 +155,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     # otherwise. "x10" is the row's larger input.
     "cmd_stats": at_most(2.0, "fogctl data stats, 100 000 rows"),
     "cmd_stats_x10": at_most(2.0, "the same, a million rows"),
+    "cmd_stats_pair": at_most(2.0, "fogctl data stats, 100 000 rows on each of two nodes"),
+    "cmd_stats_pair_x10": at_most(2.0, "the same, a million rows on each"),
     "cmd_predict_table_x10": at_most(1.5, "fogctl predict, 100 000 rows of a table"),
     "cmd_predict_table_x10_memory": at_most(1.5, "the same by peak memory"),
     "cmd_predict_csv_x10": at_most(1.5, "fogctl predict --csv, 100 000 rows of a table"),
@@ -163,8 +165,6 @@ BOUNDS: Final[dict[str, Bound]] = {
     "cmd_predict_log_x10_mb": at_most(300, "its peak memory, MB"),
     "cmd_predict_photos": at_most(1.5, "fogctl predict, 20 photos"),
     "cmd_predict_photos_x10": at_most(1.5, "the same, 200 photos"),
-    # Several nodes read their files twice, because the bins of the histograms follow from the moments of all.
-    "cmd_stats_pair_x10": guard_rise(2.3, 0.4, "fogctl data stats, a million rows on each of two nodes"),
     "cmd_train_table_x10": guard_rise(1.4, 0.4, "fogctl train, 100 000 rows of a table"),
     # Imports take half of it, and the file is read to choose the model and again to fit it.
     "cmd_train_log": guard_rise(2.9, 0.4, "fogctl train, 100 000 rows of a log"),
