@@ -92,7 +92,7 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
 
     for repeat in range(times):
         report(3.0 + repeat / 100)
-        core.persist_counters()
+        core.fleet_state.persist_counters()
         pages = MetricsPages(answer_scrape).serve("127.0.0.1", 0)  # a new server has an empty cache
         try:
             started_at = time.perf_counter()

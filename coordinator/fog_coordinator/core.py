@@ -29,7 +29,6 @@ from fog_common.wire.control.messages import (
     Heartbeat,
     HeartbeatDelta,
     Identify,
-    Placement,
     Presence,
     Profile,
     Reply,
@@ -45,7 +44,7 @@ from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission, node_revocation, pausing, upgrade_pause
 from fog_coordinator.jobs.reconcile import Reconciler
-from fog_coordinator.jobs.result_checks import agreed_layout, record_baseline_report, result_problem, sender_refusal
+from fog_coordinator.jobs.result_checks import agreed_layout, record_baseline_report, result_problem
 from fog_coordinator.jobs.watchdog import CANCELLED_BY_USER, Watchdog
 from fog_coordinator.registry.projects import project_digests
 from fog_coordinator.registry.registrar import Registrar
@@ -62,7 +61,6 @@ from fog_coordinator.serving.inference_access import InferenceAccess
 from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.serving.versions import restore_from_registry
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.debug_trace import DebugTrace, worker_lines
 from fog_coordinator.state.disk_status import DiskStatus
 from fog_coordinator.state.effects import Effect, JournalTables, SendReply, SendToNode, ShareResult
 from fog_coordinator.state.invariants import violations
@@ -165,7 +163,7 @@ class Core:
         self.callers = RequestAuthenticator(nonce, credentials, self.wall_clock)
         readable_tables, self.unreadable_rows = drop_unreadable_rows(tables or {})
         """`unreadable_rows` tells an operator which parts of the journal could not be read."""
-        fleet_state = self._fleet_state = FleetState(
+        fleet_state = self.fleet_state = FleetState(
             nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
         )
         self.operators = fleet_state.operators = Operators(operators, fleet_state.revocations.revoked_operators)
@@ -231,7 +229,6 @@ class Core:
         losses = (body for _, body in readable_tables.get(lost_disks.TABLE, []))
         self.lost_disks = lost_disks.LostDisks(losses, fleet_state, self.alarms)
         self.rollout_controller.faults = FaultKeeper(self.alarms.verdicts, self.models, self.registrar, self.files)
-        self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
         """When to recompute the largest message size of each job, after a node has announced a new limit."""
 
@@ -250,7 +247,6 @@ class Core:
     def on_connected(self, now: float) -> None:
         """Handle a new connection to the broker. The nodes' silence is counted from now on."""
         self.ensure_started(now)
-        self._trace.add(now, "connected")
         self._watchdog.connected = self.alarms.states.is_connected = True
         self.node_table.start_listening(now)
         # RabbitMQ sends no retained presence messages to a wildcard subscription, so ask the nodes.
@@ -262,12 +258,10 @@ class Core:
     def on_disconnected(self, now: float) -> None:
         """Handle the loss of the broker connection. The nodes' silence is not counted until it is back."""
         self.ensure_started(now)
-        self._trace.add(now, "disconnected")
         self._watchdog.connected = self.alarms.states.is_connected = False
 
     def on_link_doubt(self, now: float, is_in_doubt: bool) -> None:
         """Treat a connection on which not even a probe arrives like a lost one, until something arrives again."""
-        self._trace.add(now, "disconnected" if is_in_doubt else "connected", text="by the probes")
         self._watchdog.connected = self.alarms.states.is_connected = not is_in_doubt
 
     def on_presence(self, now: float, presence: Presence) -> None:
@@ -278,7 +272,6 @@ class Core:
                 self._request_announcement(now, presence.node, presence.site)
             return
         if changed_node := self.node_table.on_presence(now, presence):
-            self._trace.add(now, "presence", presence.node, text="online" if presence.online else "offline")
             self._watchdog.on_node_changed(now, changed_node)
             if presence.online and changed_node.awaits_heartbeat:
                 self._request_announcement(now, changed_node.node)
@@ -286,7 +279,6 @@ class Core:
     def on_announce(self, now: float, announce: Announce) -> None:
         """Handle a node's description of itself, which may include job tables that it was asked for."""
         self.ensure_started(now)
-        self._trace.add(now, "announce", announce.node, text=announce.nonce)
         known_node = self.node_table.get(announce.node)
         old_profile = known_node.profile if known_node else None
         old_payload_limit = old_profile.payload_bytes if old_profile else 0
@@ -316,7 +308,7 @@ class Core:
         self._watchdog.on_node_announced(now, node)
         self.ca_change.on_announce(now, node)
         if node.needs_upgrade or was_outdated:
-            upgrade_pause.pause_or_resume(now, self._fleet_state)
+            upgrade_pause.pause_or_resume(now, self.fleet_state)
 
     def on_other_protocol(self, now: float, announce: OtherProtocol) -> None:
         """Handle the announcement of a node with another protocol. The rest of its profile stays as it was known."""
@@ -338,7 +330,6 @@ class Core:
         self.ensure_started(now)
         node = self.node_table.get(goodbye.node)
         if node and node.nonce == goodbye.nonce and node.online and not node.said_goodbye:
-            self._trace.add(now, "goodbye", node.node)
             node.said_goodbye = True
             self._on_drain_changed(now, node)
 
@@ -346,7 +337,6 @@ class Core:
         """Handle a node's periodic report on itself and its workers."""
         self.ensure_started(now)
         known_node = self.node_table.get(heartbeat.node)
-        old_worker_lines = worker_lines(known_node)
         old_reports = known_node.workers if known_node else {}
         node = self._heartbeat_handler.on_heartbeat(now, heartbeat)
         if node is None:
@@ -357,11 +347,9 @@ class Core:
         if (keys := self.credentials.keys) is not None:
             for name, worker in node.workers.items():
                 self.callers.error_details.receive(keys, node.node, old_reports.get(name), worker)
-        if (workers := worker_lines(node)) != old_worker_lines:
-            self._trace.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.request_tables(now, node)
         self.enrolments.renew_certificate(now, node)
-        self._fleet_state.send_changed_desired(now)
+        self.fleet_state.send_changed_desired(now)
         self.ca_change.advance(now, node)
 
     def on_delta(self, now: float, name: str, delta: HeartbeatDelta) -> None:
@@ -377,19 +365,7 @@ class Core:
         """Handle the broker's response to a change or listing of its users. See `BrokerUsers.on_response`."""
         self.broker_users.on_response(now, payload)
         # A device that the broker blocks may have been revoked in a journal that is lost, so revoke it again.
-        self._fleet_state.restore_device_blocks()
-
-    def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
-        """Record that a node's Desired could not be sent because it exceeds the size limit of a message.
-
-        Returns:
-            An explanation for an operator, or None if this content was reported before or the node is unknown.
-        """
-        return self._fleet_state.on_unsent(now, name, size_bytes, limit_bytes)
-
-    def result_refusal(self, job: str, task: str, node: str) -> str | None:
-        """Return why a result from this task and node is not accepted. See `result_checks.sender_refusal`."""
-        return sender_refusal(self.job_table.get(job), task, node)
+        self.fleet_state.restore_device_blocks()
 
     def validate_result(
         self, now: float, result: Result, models: Mapping[int, Buffer | None], reason: str | None = None
@@ -411,7 +387,7 @@ class Core:
             reason = record_baseline_report(entry, models.get(0))
         if reason:
             root = entry.job.assignment_of(result.task)
-            self._fleet_state.end_job(
+            self.fleet_state.end_job(
                 now,
                 entry.job,
                 FAILED,
@@ -447,13 +423,12 @@ class Core:
         entry = self.job_table.get(job)
         if entry is None or not entry.job.is_in_progress:
             return False
-        self._trace.add(now, "result", job=job, text=reason)
         finished_job = entry.job
         self._heartbeat_handler.record_rounds(now, entry, history)
         # An adopted job was recovered from its nodes, so gaps in its history are expected.
         missing_rounds = 0 if finished_job.adopted else entry.history.newest_round - len(entry.history.rounds)
         if missing_rounds:
-            self._fleet_state.log(
+            self.fleet_state.log(
                 now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
             )
         finished_job.metrics = {name: value for name, value in metrics.items() if isfinite(value)}
@@ -470,15 +445,15 @@ class Core:
             }
             self.ending_jobs.add(now, job, running_nodes)
         # `owners` gives the node of each slot and task that the reason may mention.
-        self._fleet_state.end_job(
+        self.fleet_state.end_job(
             now,
             finished_job,
             finished_job.final_state(reason),
             add_node_names(reason, finished_job.owners) or finished_job.stop_reason,
         )
-        fail_if_quorum_missed(now, entry, self._fleet_state)
+        fail_if_quorum_missed(now, entry, self.fleet_state)
         mark_result(self.models, finished_job)
-        self._fleet_state.send_changed_desired(now)
+        self.fleet_state.send_changed_desired(now)
         return True
 
     def on_timer(self, now: float) -> None:
@@ -486,7 +461,7 @@ class Core:
         self.ensure_started(now)
         # A sweep is the periodic check for timeouts, such as those of silent nodes.
         if self._watchdog.next_sweep_at is not None and now >= self._watchdog.next_sweep_at:
-            upgrade_pause.pause_or_resume(now, self._fleet_state)
+            upgrade_pause.pause_or_resume(now, self.fleet_state)
             self._watchdog.sweep(now)
             self._ask_queued_nodes(now)
             self.registrar.on_timer(now)
@@ -495,25 +470,25 @@ class Core:
             self.alarms.on_timer(now)
             self.lost_disks.sweep()
             self.ingress.remove_revoked(now)  # an adopted or resumed job may bring back an old table
-        for job, nodes in self._fleet_state.take_jobs_to_reconcile(now):
+        for job, nodes in self.fleet_state.take_jobs_to_reconcile(now):
             self.adoption.adopt_serving_tables(now, self.job_table[job.id])
             # Nodes that have newly appeared get the job's free slots.
             self._watchdog.admit_newcomers(now, self.job_table[job.id])
             self._reconciler.reconcile(now, job, nodes)
         if self._payload_limits_due_at is not None and now >= self._payload_limits_due_at:
             self._payload_limits_due_at = None
-            self._fleet_state.desired_state.update_payload_limits(self.job_table.placed)
-        self._fleet_state.write_due_jobs(now)
-        if self._fleet_state.next_admission_at is not None and now >= self._fleet_state.next_admission_at:
+            self.fleet_state.desired_state.update_payload_limits(self.job_table.placed)
+        self.fleet_state.write_due_jobs(now)
+        if self.fleet_state.next_admission_at is not None and now >= self.fleet_state.next_admission_at:
             self._admit_waiting_jobs(now)
         self.ending_jobs.drop_overdue(now)
         self.files.on_timer(now)
-        self._fleet_state.send_changed_desired(now)
+        self.fleet_state.send_changed_desired(now)
 
     def next_timer(self) -> float | None:
         """Return the time at which `on_timer` is due, or None if only another event can change anything."""
         times = (
-            self._fleet_state.next_timer(),
+            self.fleet_state.next_timer(),
             self._watchdog.next_sweep_at,
             self.ending_jobs.next_timer(),
             self._payload_limits_due_at,
@@ -526,14 +501,6 @@ class Core:
         self.models.checks.start_next()  # the queued exports and validations of models, which run one at a time
         return self._effects.take()
 
-    def persist_counters(self) -> None:
-        """Write the totals of all telemetry counters, such as bytes sent, to the journal."""
-        self._fleet_state.persist_counters()
-
-    def persist_some_counters(self, now: float) -> None:
-        """Write a share of the changed counter totals. Call this once a second while metrics are served."""
-        self._fleet_state.persist_some_counters(now)
-
     # -- requests --------------------------------------------------------------------------
 
     def ensure_started(self, now: float) -> None:
@@ -542,8 +509,8 @@ class Core:
             self.started_at = now
             self.node_table.start_listening(now)
             for job in self.job_table.jobs:
-                self._fleet_state.schedule_reconcile(now, job)
-            self._fleet_state.schedule_admission(now)
+                self.fleet_state.schedule_reconcile(now, job)
+            self.fleet_state.schedule_admission(now)
         if self._watchdog.next_sweep_at is None:
             self._watchdog.next_sweep_at = now + self.rules.sweep_s
 
@@ -552,103 +519,77 @@ class Core:
 
         If the reply names a job's weights, `result` is the effect that makes them available for download.
         """
-        self._fleet_state.flush_deferred_writes()
-        self._fleet_state.send_changed_desired(now)
+        self.fleet_state.flush_deferred_writes()
+        self.fleet_state.send_changed_desired(now)
         if result is not None:
             self._effects.emit(result)
         self._effects.emit(SendReply(user, session, reply))
 
     def add_job(self, now: float, job: Job) -> None:
         """Add a submitted job to the queue, and place it at once if possible."""
-        self._trace.add(now, "submit", job=job.id, text=job.user)
-        job.state = WAITING
-        job.since = now
-        job.reason = "submitted"
+        job.enter(now, WAITING, "submitted")
         job.sealed = self.credentials.seals_jobs  # whether its messages are encrypted end to end
         self.job_table.add(job)
-        self._fleet_state.reindex_job(now, job)
+        self.fleet_state.reindex_job(now, job)
         workload = job.spec["model"].get("registry") or f"{job.rounds} rounds"
-        self._fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {workload}")
-        self._fleet_state.prune_ended_jobs()
+        self.fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {workload}")
+        self.fleet_state.prune_ended_jobs()
         self._admit_waiting_jobs(now)
-        self._fleet_state.write_job(job)
+        self.fleet_state.write_job(job)
 
-    def stop(self, now: float, job: Job) -> None:
+    def stop(self, now: float, job: Job, reason: str = "stopped by its user") -> None:
         """Make a job that is under way finish early with its current model."""
-        self._trace.add(now, "stop", job=job.id)
-        self._stop(now, job, "stopped by its user")
+        self.fleet_state.stop_job(now, job, reason)
+        if job.state == PAUSED:
+            self.resume(now, job, "resumed to deliver its model")
 
     def cancel(self, now: float, job: Job, keep_model: bool = False) -> None:
         """Cancel a job. With `keep_model`, a training job that is under way first delivers its current model."""
-        self._trace.add(now, "cancel", job=job.id, text="keep" if keep_model else "")
         if keep_model and job.is_in_progress and not job.serves:
             job.cancel_by = job.cancel_by or now + self.rules.cancel_s
-            self._stop(now, job, CANCELLED_BY_USER)
-            self._fleet_state.write_job(job)
+            self.stop(now, job, CANCELLED_BY_USER)
+            self.fleet_state.write_job(job)
         else:
-            self._fleet_state.end_job(now, job, CANCELLED, CANCELLED_BY_USER)
-
-    def pause(self, now: float, job: Job, user: str) -> None:
-        self._trace.add(now, "pause", job=job.id)
-        pausing.pause(now, job, self._fleet_state, f"paused by {user}")
+            self.fleet_state.end_job(now, job, CANCELLED, CANCELLED_BY_USER)
 
     def resume(self, now: float, job: Job, text: str) -> None:
         """Put a paused job back into the queue. `text` is the line for the job's log."""
-        self._trace.add(now, "resume", job=job.id)
-        pausing.resume(now, job, self._fleet_state, text)
+        pausing.resume(now, job, self.fleet_state, text)
         self._admit_waiting_jobs(now)
-
-    def remove_job(self, now: float, job: Job) -> None:
-        self._trace.add(now, "remove", job=job.id)
-        self._fleet_state.remove_job(job)
-
-    def remove_node(self, now: float, name: str) -> None:
-        self._trace.add(now, "remove", name)
-        self.lost_disks.on_departure(now, name)
-        self._effects.write(*self.node_table.remove(name))
 
     def fail_job(self, now: float, name: str, reason: str) -> None:
         """Fail a job whose handling repeatedly hits an internal error of the coordinator."""
         if (entry := self.job_table.get(name)) and entry.job.state not in ENDED_STATES:
-            self._fleet_state.end_job(now, entry.job, FAILED, f"internal error in the coordinator: {reason}")
+            self.fleet_state.end_job(now, entry.job, FAILED, f"internal error in the coordinator: {reason}")
 
     def drain(self, now: float, node: Node, undo: bool) -> None:
         """Begin to move the tasks off a node or, with `undo`, let it take tasks again."""
-        self._trace.add(now, "drain", node.node, text="undo" if undo else "")
         node.drain = not undo
         self._effects.write(node.row())
         self._on_drain_changed(now, node)
 
     def set_metered(self, now: float, node: Node, metered: bool) -> None:
         """Record whether the node's network link is metered, that is, charged by volume."""
-        self._trace.add(now, "record", node.node, text=f"link {'metered' if metered else 'normal'}")
         node.metered = metered
         self._effects.write(node.row())
-        self._fleet_state.desired_state.mark_changed(node.node, force=True)
+        self.fleet_state.desired_state.mark_changed(node.node, force=True)
 
     def announce_deployments(self, now: float, job: Job, nodes: list[str], text: str) -> None:
         """Log and journal a change of what these nodes of a serving job are told, and send it to them."""
-        self._fleet_state.log(now, job, text)
-        self._fleet_state.write_job(job)
+        self.fleet_state.log(now, job, text)
+        self.fleet_state.write_job(job)
         for node in nodes:
-            self._fleet_state.desired_state.mark_changed(node)
+            self.fleet_state.desired_state.mark_changed(node)
 
     def admit_node(self, now: float, name: str, record: NodeRecord) -> None:
         """Set an operator's record of a node: its tier, its site and its rights."""
-        self._trace.add(
-            now,
-            "record",
-            name,
-            text=f"tier {record.tier}, site {record.site}, rights {', '.join(record.effective_rights)}",
-        )
-        self._fleet_state.set_node_record(name, record)
+        self.fleet_state.set_node_record(name, record)
         if node := self.node_table.get(name):
             self._effects.write(node.row())
             self._watchdog.on_node_announced(now, node)
 
     def set_labels(self, now: float, name: str, labels: dict[str, str]) -> None:
         """Replace the labels that operators have given a node."""
-        self._trace.add(now, "record", name, text=f"labels {', '.join(labels)}")
         self._effects.write(self.node_table.records.put_labels(name, labels))
         if node := self.node_table.get(name):
             node.operator_labels = labels
@@ -656,17 +597,15 @@ class Core:
 
     def revoke(self, now: float, name: str, operator: str) -> None:
         """Ban a node from the fleet for good, at an operator's request."""
-        self._trace.add(now, "revoke", name)
         self.lost_disks.on_departure(now, name)
-        node_revocation.revoke(now, name, operator, self._fleet_state, self._watchdog)
+        node_revocation.revoke(now, name, operator, self.fleet_state, self._watchdog)
 
     def revoke_operator(self, now: float, name: str, operator: str) -> tuple[str, ...]:
         """Lock out an operator for good, and return the nodes whose enrolment lines are withdrawn with it."""
-        self._trace.add(now, "revoke", name)
         self.revocations.revoke_operator(name, operator)
         self.ingress.remove_revoked(now)
         for node in self.node_table:
-            self._fleet_state.desired_state.mark_changed(node.node)
+            self.fleet_state.desired_state.mark_changed(node.node)
         return self.enrolments.withdraw_tokens_of(name)
 
     def take_over_revocations(
@@ -694,23 +633,13 @@ class Core:
         if keys is not None and has_new_names and is_signed_by(revoked, keys, keys.local_holder):
             self.take_over_revocations(now, revoked.revoked_by)
 
-    def placement(self, job: Job) -> Placement:
-        """Return the job's full placement table, in the form in which nodes receive it."""
-        return self._fleet_state.desired_state.placement(job)
-
-    # -- for tests and bug reports -----------------------------------------------------------
-
-    def debug_trace(self, job: str) -> list[str]:
-        """Return the recent events that concern a job, interleaved with the job's log, one line each."""
-        entry = self.job_table[job]
-        nodes = {*entry.job.roster, *(assignment.node for assignment in entry.job.assignments)}
-        return self._trace.lines_for(job, nodes, entry.log.lines)
+    # -- for tests ---------------------------------------------------------------------------
 
     def validate_state(self) -> list[str]:
         """Return one sentence for each broken invariant. The list is empty if the state is sound."""
         unknown_jobs = [
             f"{name} is touched, and not remembered"
-            for name in self._fleet_state.jobs_to_reconcile
+            for name in self.fleet_state.jobs_to_reconcile
             if name not in self.job_table
         ]
         return [*violations(self.job_table), *unknown_jobs]
@@ -719,7 +648,7 @@ class Core:
 
     def _on_drain_changed(self, now: float, node: Node) -> None:
         self._watchdog.on_drain_changed(now, node)
-        self._fleet_state.send_changed_desired(now)
+        self.fleet_state.send_changed_desired(now)
 
     def _request_announcement(self, now: float, name: str, site: str = "") -> None:
         queue = self._announcement_queue
@@ -744,8 +673,3 @@ class Core:
     def _admit_waiting_jobs(self, now: float) -> None:
         self._reconciler.admit_waiting_jobs(now)
         self._watchdog.place_machines(now)  # so that a node's first table has its roles
-
-    def _stop(self, now: float, job: Job, reason: str) -> None:
-        self._fleet_state.stop_job(now, job, reason)
-        if job.state == PAUSED:
-            self.resume(now, job, "resumed to deliver its model")

@@ -104,7 +104,7 @@ def test_a_job_without_the_account_of_its_ancestors_gets_it():
     fleet.run_to_finish(name)
     job = fleet.coordinator.core.job_table[name].job
     account, job.inherited_privacy = job.inherited_privacy, UNSET
-    fleet.coordinator.core._fleet_state.write_job(job)
+    fleet.coordinator.core.fleet_state.write_job(job)
     fleet.wait(5.0)
     fleet.coordinator.kill()
     fleet.coordinator.boot()

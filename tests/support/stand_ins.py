@@ -41,6 +41,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.control.table_delta import expand_table
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.core import Core
+from fog_coordinator.jobs.result_checks import sender_refusal
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Effect, JournalRecord, JournalTables, SendReply, SendToNode, ShareResult
 from fog_coordinator.state.jobs.job import decode_job
@@ -476,7 +477,10 @@ class CoordinatorWorld:
                 disk.extend(other.disk.get(job, {}).get(placement.root, []))
             round_number = (disk[-1] if disk else 0) + 1
             if round_number > until:
-                if self.core is not None and self.core.result_refusal(job, placement.root, node.name) is None:
+                if (
+                    self.core is not None
+                    and sender_refusal(self.core.job_table.get(job), placement.root, node.name) is None
+                ):
                     self.core.on_result(self.now, job, {"accuracy": 0.9}, "d" * 64)
                     self.perform_effects()
                 continue

@@ -21,6 +21,7 @@ from fog_common.wire.text import format_list
 from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.models import check_name_owner, check_owner
 from fog_coordinator.core import Core
+from fog_coordinator.jobs import pausing
 from fog_coordinator.jobs.pacing import stated_spec
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
@@ -107,7 +108,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
             # they reach the node encrypted.
             job.inputs = Inputs(inputs.shape, columns=inputs.columns)
     if replaced_entry := core.job_table.get(job.id):
-        core.remove_job(now, replaced_entry.job)
+        core.fleet_state.remove_job(replaced_entry.job)
     core.add_job(now, job)
     return JobSubmitted(
         job=job.id,
@@ -180,7 +181,7 @@ def pause(core: Core, now: float, user: str, job: Job) -> JobStateReply:
     if job.serves:
         _require_upgraded(core, job)
     if job.state != PAUSED or job.reason == PAUSED_FOR_UPGRADE:  # or it would resume by itself
-        core.pause(now, job, user)
+        pausing.pause(now, job, core.fleet_state, f"paused by {user}")
     return JobStateReply(job=job.id, state=job.state)
 
 
@@ -214,6 +215,6 @@ def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
             f"{job.id} has a model, which would {consequence}; "
             f"`fogctl job result {job.id}` fetches it, --yes removes the job"
         )
-    core.remove_job(now, job)
+    core.fleet_state.remove_job(job)
     # Let the file store delete the final weights, those kept from earlier rounds, and the personalised models.
     core.files.release(now, (job.digest, *job.kept_digests.values(), *job.personalised_digests))

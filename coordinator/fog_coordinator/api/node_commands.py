@@ -63,7 +63,8 @@ def remove(core: Core, now: float, name: str) -> None:
                 f"{name} has a task of {job.id}, which is {job.state_words}; remove it when that job has ended"
             )
     core.enrolments.withdraw_token(name)
-    core.remove_node(now, name)
+    core.lost_disks.on_departure(now, name)
+    core.fleet_state.effects.write(*core.node_table.remove(name))
 
 
 def enrol(core: Core, now: float, operator: CertificateHolder | None, request: EnrolNodes) -> EnrolmentTokenList:

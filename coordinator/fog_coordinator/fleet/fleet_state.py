@@ -391,7 +391,11 @@ class FleetState:
         self.desired_state.forget_job(job)
 
     def on_unsent(self, now: float, name: str, size_bytes: int, limit_bytes: int) -> str | None:
-        """Record that a node's Desired is too large to send. See `Core.on_unsent`."""
+        """Record that a node's Desired could not be sent because it exceeds the size limit of a message.
+
+        Returns:
+            An explanation for an operator, or None if this content was reported before or the node is unknown.
+        """
         node = self.node_table.get(name)
         if node is None or node.unsent_reason:
             return None

@@ -46,7 +46,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.stored_files import FILE_NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.jobs.node_revocation import REVOKED_DESIRED
-from fog_coordinator.jobs.result_checks import validate_personalised_models
+from fog_coordinator.jobs.result_checks import sender_refusal, validate_personalised_models
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.messaging.link_proof import LinkProof
 from fog_coordinator.messaging.result_intake import ReceivedResult, ResultIntake
@@ -206,7 +206,9 @@ class Exchange:
         try:
             return [(topic, payload) for payload in self._codec.encode(message)]
         except TooLarge as error:
-            if (reason := self._core.on_unsent(now, effect.node, error.size_bytes, error.limit_bytes)) is not None:
+            if (
+                reason := self._core.fleet_state.on_unsent(now, effect.node, error.size_bytes, error.limit_bytes)
+            ) is not None:
                 self._effects.append(DesiredTooLarge(effect.node, reason))
             return []
 
@@ -286,7 +288,9 @@ class Exchange:
         node = received.message.node
         # None means that the result is expected, '' that its job has ended, and any other text is a refusal's code.
         reason = (
-            "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
+            "revoked"
+            if node in self._core.revocations
+            else sender_refusal(self._core.job_table.get(result.job), result.task, node)
         )
         if reason is None and (problem := self._validate_result(now, received)):
             self._effects.append(ResultRefused(result.job, node, problem))

@@ -442,9 +442,9 @@ class Service:
         self._next_persist_at = now + (SCRAPED_PERSIST_INTERVAL_S if self._serves_metrics else PERSIST_INTERVAL_S)
         if not self._journal_problem:
             if self._serves_metrics and not self._stopped:
-                self._call_guarded(partial(self._core.persist_some_counters, now))
+                self._call_guarded(partial(self._core.fleet_state.persist_some_counters, now))
             else:
-                self._call_guarded(self._core.persist_counters)
+                self._call_guarded(self._core.fleet_state.persist_counters)
             self._commit_and_perform(now)
 
     def _scrape(self, now: float, with_samples: bool) -> ScrapeResult:

@@ -25,7 +25,7 @@ MAX_BACKLOG: Final = 128
 HOST_TRACE_LINES: Final = 20
 """How many of each host's recent events the debug trace shows."""
 COORDINATOR_TRACE_LINES: Final = 60
-"""How many of the coordinator's recent events the debug trace shows."""
+"""How many lines of the job's log the debug trace shows."""
 
 
 class ScheduleOutcome(Struct, frozen=True):
@@ -170,7 +170,8 @@ class Inspector:
         core = self.world.coordinator.core
         coordinator_lines = []
         if core is not None and self.job in core.job_table:
-            coordinator_lines = core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:]
+            log = list(core.job_table[self.job].log.lines)[-COORDINATOR_TRACE_LINES:]
+            coordinator_lines = [f"{line.logged_at:12.3f}  {line.text}" for line in log]
         hosts = [
             (node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()
         ]

@@ -95,7 +95,7 @@ def test_an_idle_fleet_is_told_its_first_step(monkeypatch):
     empty = OperatedFleet(nodes=0)
     assert "name a folder under `datasets`" in screen(monkeypatch, empty)
     for node in ("cloud-1", "cloud-2"):
-        empty.coordinator.core.remove_node(empty.kernel.now, node)
+        empty.coordinator.core.node_table.remove(node)
     terminal = Terminal(monkeypatch, 80, empty)
     terminal.run_commands("status")
     assert "fogctl enroll NAME" in terminal.screens[-1][1]

@@ -61,7 +61,7 @@ def test_a_job_that_an_older_coordinator_stored_shares_too():
     world.serve(world.add_model(card=BUILT_IN))
     job = world.coordinator.core.job_table["s"].job
     job.serving.active = replace(job.serving.active, is_built_in=UNSET)
-    world.coordinator.core._fleet_state.write_job(job)
+    world.coordinator.core.fleet_state.write_job(job)
     world.wait(5.0)
     world.coordinator.kill()
     world.coordinator.boot()

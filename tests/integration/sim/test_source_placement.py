@@ -39,7 +39,7 @@ def reserved_bytes(world, node: str) -> int:
 
 def scrape(world) -> dict[str, dict]:
     """Return the series of sources and events, by the name after `fog_serving_`."""
-    world.coordinator.core.persist_counters()
+    world.coordinator.core.fleet_state.persist_counters()
     samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert promtool("check", "metrics", stdin=render(samples)).returncode == 0
     return {

@@ -61,7 +61,7 @@ def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
 def rows_counted(world: SplitWorld) -> dict[str, float]:
     samples: Any = {}
     assert world.coordinator.core is not None
-    world.coordinator.core.persist_counters()
+    world.coordinator.core.fleet_state.persist_counters()
     add_serving(samples, world.coordinator.core.job_table["s"], world.coordinator.core.node_table, set())
     return {labels[1]: value for labels, value in samples["fog_serving_rows_total"]}
 

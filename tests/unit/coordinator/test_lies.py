@@ -318,7 +318,7 @@ def test_invented_job_names_take_bounded_memory(monkeypatch: pytest.MonkeyPatch)
     known = [
         world.core.adoption._last_asked_at,
         world.core.adoption.unadoptable,
-        world.core._fleet_state.desired_state._nodes_ahead,
+        world.core.fleet_state.desired_state._nodes_ahead,
     ]
     assert max(map(len, known)) <= 50
 
@@ -391,7 +391,7 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
         world.core.on_heartbeat(world.now, beat(world, name, **extreme_reports(report)[case]))
         world.core.on_timer(world.now)
         world.now += 1.0
-    world.core.persist_counters()
+    world.core.fleet_state.persist_counters()
     rows = [row for effect in world.core.take_effects() if isinstance(effect, JournalRecord) for row in effect.rows]
     tables = {
         table: [(row.key, row.body) for row in rows if row.table == table and row.body is not None]

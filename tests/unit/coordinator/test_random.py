@@ -52,7 +52,7 @@ def act(world: CoordinatorWorld, rng: random.Random) -> None:
 
 def check_state(world: CoordinatorWorld) -> None:
     if world.core is not None and (broken := world.core.validate_state()):
-        raise AssertionError("\n".join([*broken, *world.core.debug_trace("digits")]))
+        raise AssertionError("\n".join([*broken, *(line.text for line in world.core.job_table["digits"].log.lines)]))
 
 
 def check_tables(world: CoordinatorWorld) -> None:
@@ -142,7 +142,7 @@ def test_a_core_from_the_journal_behaves_like_the_original(seed: int):
     for entry in world.core.job_table:
         job, known = entry.job, copy.job_table[entry.job.id]
         other = known.job
-        assert copy.placement(other) == world.core.placement(job)
+        assert copy.fleet_state.desired_state.placement(other) == world.core.fleet_state.desired_state.placement(job)
         for key in ("state", "roster", "view", "spec", "token", "started_at", "ended_at", "digest"):
             assert getattr(other, key) == getattr(job, key), key
         assert known.history.rounds == entry.history.rounds

@@ -26,7 +26,7 @@ from support.serving import ServingWorld
 
 def scrape(world: RolloutWorld) -> Samples:
     world.wait(8.0)
-    world.core.persist_counters()
+    world.core.fleet_state.persist_counters()
     alarms = world.core.alarms
     alarms.notifier.addresses = {"ntfy-1": "1 (ntfy)"}
     alarms.conditions = dict.fromkeys(alarms.conditions, Condition("normal", score=0.5))

@@ -35,7 +35,7 @@ NODE_METRICS = [
 
 
 def collected(exporter: MetricsExporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
-    exporter._core.persist_counters()
+    exporter._core.fleet_state.persist_counters()
     samples = exporter.collect(now, **{"connected": True, "rejected": {}, **options})
     render(samples)
     return {name: dict(series) for name, series in samples.items()}
@@ -262,7 +262,7 @@ def test_the_fleets_bytes_begin_at_zero_and_grow_with_those_of_its_jobs():
 def scrape_persisted(world: CoordinatorWorld) -> dict[str, dict[tuple[str, ...], float]]:
     """Collect the samples as the service does, which persists counters before it shows them."""
     assert world.core is not None
-    world.core.persist_counters()
+    world.core.fleet_state.persist_counters()
     world.perform_effects()
     return collected(MetricsExporter(world.core), world.now)
 
@@ -383,7 +383,7 @@ class Scrapes:
     def __init__(self, nodes: int) -> None:
         self.nodes, self.now = nodes, 1000.5
         core = core_without_jobs(nodes=nodes)
-        core.persist_counters()
+        core.fleet_state.persist_counters()
         self.exporter = MetricsExporter(core)
         self.text, self.samples = b"", Samples()
 
@@ -447,7 +447,7 @@ def test_counters_of_a_job_are_shown_as_the_journal_has_them():
 
     world = measured_world()
     assert world.core is not None
-    world.core.persist_some_counters(world.now)
+    world.core.fleet_state.persist_some_counters(world.now)
     world.run(3.0)
     assert "fog_job_bytes_total" in counters(world.core)
     assert counters(world.core) == counters(Core("again", world.tables))

@@ -7,6 +7,7 @@ import pytest
 from fog_common.runtime.machine import RoundRecord, Waiting
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Desired, Heartbeat, TaskState, WorkerState
+from fog_coordinator.jobs.result_checks import sender_refusal
 from fog_coordinator.state.effects import JournalRecord, SendToNode
 from fog_coordinator.state.timeouts import Rules
 from support.running_jobs import idle_world, running_world, trained_world
@@ -59,12 +60,12 @@ def test_a_silent_worker_does_not_keep_a_finished_job_open():
 def test_a_result_from_a_node_that_lost_the_server_is_refused():
     world = trained_world()
     assert world.core is not None
-    assert world.core.result_refusal("digits", "server", "cloud-1") is None
-    assert world.core.result_refusal("digits", "server", "pi-1") == "not_placed"
-    assert world.core.result_refusal("digits", "trainer-0", "pi-1") == "not_placed"
-    assert world.core.result_refusal("other", "server", "cloud-1") == "unknown_job"
+    assert sender_refusal(world.core.job_table.get("digits"), "server", "cloud-1") is None
+    assert sender_refusal(world.core.job_table.get("digits"), "server", "pi-1") == "not_placed"
+    assert sender_refusal(world.core.job_table.get("digits"), "trainer-0", "pi-1") == "not_placed"
+    assert sender_refusal(world.core.job_table.get("other"), "server", "cloud-1") == "unknown_job"
     world.ask("job.cancel", job="digits")
-    assert world.core.result_refusal("digits", "server", "cloud-1") == ""
+    assert sender_refusal(world.core.job_table.get("digits"), "server", "cloud-1") == ""
 
 
 def test_a_task_that_failed_fails_the_job():

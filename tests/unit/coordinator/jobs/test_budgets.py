@@ -8,6 +8,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Finish, RoundRecord
 from fog_common.wire.control.messages import Heartbeat
 from fog_coordinator.api.prometheus import MetricsExporter
+from fog_coordinator.jobs.result_checks import sender_refusal
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.reports import MeasuringNode, full_heartbeat
@@ -73,7 +74,7 @@ def test_a_job_stopped_by_its_budget_finishes_with_the_roots_model():
     world.train()
     world.run(6.0)
     assert stops(world)
-    assert world.core is not None and world.core.result_refusal("digits", "server", "cloud-1") is None
+    assert world.core is not None and sender_refusal(world.core.job_table.get("digits"), "server", "cloud-1") is None
     world.core.on_result(world.now, "digits", {"accuracy": 0.7}, "d" * 64)
     world.perform_effects()
     world.run(3.0)

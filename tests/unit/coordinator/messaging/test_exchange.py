@@ -219,7 +219,7 @@ def test_an_oversized_table_is_reported_once_and_shown_as_a_wait_of_the_job(runn
     core = running.core
     assert core is not None
     exchange = Exchange("main", core, 1, lambda topic, payload: None)
-    placement = core.placement(core.job_table["digits"].job)
+    placement = core.fleet_state.desired_state.placement(core.job_table["digits"].job)
     send = SendToNode(
         "pi-1", "home", Desired(9, "c1", (DesiredJob("digits", {"ballast": "x" * MAX_MESSAGE_BYTES}, placement),))
     )

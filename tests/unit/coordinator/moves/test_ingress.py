@@ -25,7 +25,7 @@ def test_a_declared_peer_is_in_the_table_from_the_next_view_on():
     table = job.placement(places)
     assert (table.view, table.ingress) == (view + 1, {"cloud-2": ("server",), "portal": ("server", "trainer")})
     assert table.places == {"cloud-2": ("cloud", "cloud")}, "a node of the fleet"
-    assert core.placement(job).places["portal"] == ("cloud", "cloud"), "an operator"
+    assert core.fleet_state.desired_state.placement(job).places["portal"] == ("cloud", "cloud"), "an operator"
     job.ingress = {}
     assert settled()
     assert job.placement(places).ingress == {} and job.placement(places).places == {}

@@ -74,7 +74,7 @@ def test_an_exited_worker_is_waited_for_and_its_next_incarnation_joins_at_once()
         "", Heartbeat("pi-2", node.nonce, 99, (WorkerState("digits", 2, "ready", view=view),), uptime_s=world.now + 2.0)
     )
     world.core.on_timer(world.now + 0.4)
-    placement = world.core.placement(world.core.job_table["digits"].job)
+    placement = world.core.fleet_state.desired_state.placement(world.core.job_table["digits"].job)
     assert placement.view == view + 1
     assert next(peer.incarnation for peer in placement.tasks if peer.task == "trainer-1") == 2
 

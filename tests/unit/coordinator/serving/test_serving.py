@@ -128,7 +128,7 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
     job, liar = world.core.job_table["s"].job, world.nodes["pi-1"]
     table, second = liar.jobs["s"], standin_version(b"second").exports["float32"]
     job.serving = ServingJobState("m", ServedVersion(2, second))
-    world.core._fleet_state.raise_view(world.now, job, "as after a rollout")
+    world.core.fleet_state.raise_view(world.now, job, "as after a rollout")
     world.run(2.0)
     liar.jobs["s"] = {
         "forged": replace(liar.jobs["s"], deployment=table.deployment),
