@@ -51,7 +51,7 @@ from fog_coordinator.registry.registrar import Registrar
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.registry.set_aside import mark_earlier_versions, mark_result
 from fog_coordinator.restart.adoption import Adoption
-from fog_coordinator.restart.unreadable_rows import drop_unreadable_rows
+from fog_coordinator.restart.unreadable_rows import decode_rows
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.security.refused_senders import RefusedSenders
@@ -161,18 +161,16 @@ class Core:
         self.refused_senders = RefusedSenders()
         """Users whose messages were refused. `messaging/` records them, and `ping` and `node show` list them."""
         self.callers = RequestAuthenticator(nonce, credentials, self.wall_clock)
-        readable_tables, self.unreadable_rows = drop_unreadable_rows(tables or {})
+        stored, self.unreadable_rows = decode_rows(tables or {})
         """`unreadable_rows` tells an operator which parts of the journal could not be read."""
-        fleet_state = self.fleet_state = FleetState(
-            nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
-        )
+        fleet_state = self.fleet_state = FleetState(nonce, stored, rules, self.check_job, secret, nodes, credentials)
         self.operators = fleet_state.operators = Operators(operators, fleet_state.revocations.revoked_operators)
         effects = self._effects = fleet_state.effects
         self.node_table = fleet_state.node_table
         self.job_table = fleet_state.job_table
         self.ending_jobs = fleet_state.ending_jobs
         """The jobs whose result has arrived, but whose workers have yet to send their final reports."""
-        self.audit = AuditTrail((body for _, body in readable_tables.get("audit", [])), effects)
+        self.audit = AuditTrail(stored["audit"].values(), effects)
         self.files = StoredFiles(files or MemoryFileStore(), fleet_state.desired_state.files_of, effects, credentials)
         # A claim is a function that lists stored files which must not be deleted.
         # An unreadable row might need any file, so keep them all.
@@ -202,7 +200,7 @@ class Core:
         )
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
-        self.loops = LoopTable(readable_tables, effects)
+        self.loops = LoopTable(stored, effects)
         """The retraining loops, each of which retrains a served model as labels arrive."""
         mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         self.files.claims.append(self.loops.digests)
@@ -221,13 +219,10 @@ class Core:
         self.recording_relay = RecordingRelay(effects, credentials.keys)
         self.ingress = InferenceAccess(fleet_state, self.operators)
         """Lets operators send inference requests to serving jobs."""
-        self.enrolments = Enrolments(
-            fleet_state, readable_tables, self.audit, self.operators, self.admit_node, self.wall_clock
-        )
+        self.enrolments = Enrolments(fleet_state, stored, self.audit, self.operators, self.admit_node, self.wall_clock)
         self.ca_change = CaChange(fleet_state, self.enrolments, self.operators, self.wall_clock)
-        self.alarms = AlarmController(nonce, fleet_state, readable_tables, self.wall_clock)
-        losses = (body for _, body in readable_tables.get(lost_disks.TABLE, []))
-        self.lost_disks = lost_disks.LostDisks(losses, fleet_state, self.alarms)
+        self.alarms = AlarmController(nonce, fleet_state, stored, self.wall_clock)
+        self.lost_disks = lost_disks.LostDisks(stored[lost_disks.TABLE].values(), fleet_state, self.alarms)
         self.rollout_controller.faults = FaultKeeper(self.alarms.verdicts, self.models, self.registrar, self.files)
         self._payload_limits_due_at: float | None = None
         """When to recompute the largest message size of each job, after a node has announced a new limit."""

@@ -35,12 +35,9 @@ from fog_common.files.store import load_file
 from fog_common.wire.api.requests import ListAlarms, ListMachines, ListWatches
 from fog_common.wire.data.recorded_tables import resolve_names
 from fog_common.wire.serving.sources import SourceHealth
-from fog_coordinator.alarms.records import decode_alarm
 from fog_coordinator.registry.version_records import VersionRecord
 from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.state.jobs.job import decode_job
-from fog_coordinator.state.nodes.node import decode_node
 from fog_learning.core.arrays import Arrays
 from fog_learning.models.baseline import BASELINES_TENSOR
 from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR
@@ -200,13 +197,13 @@ def test_a_node_keeps_its_clock_its_settings_its_assignments_and_the_id_of_its_d
     for job in ("serve-pump", "serve-gate"):
         content = msgspec.msgpack.decode((folder / "assignments" / job).read_bytes()[DIGEST_BYTES:])["content"]
         assert lost_fields(content, msgspec.msgpack.decode(msgspec.msgpack.encode(tables[job]))) == []
-    assert ensure_disk_id(folder) == decode_node(dict(journal[0]["nodes"])["agent-1",]).profile.disk_id
+    assert ensure_disk_id(folder) == DECODERS["nodes"](dict(journal[0]["nodes"])["agent-1",]).profile.disk_id
 
 
 def test_a_node_shows_the_evidence_that_its_release_showed(stored, journal, said):
     store = AlarmStore(stored / "agent-1")
     keeper = AlarmKeeper("other", {}, (), store, LessonStore(stored / "agent-1"), store.fact("clock", AlarmClock), 0.0)
-    records = {key[0]: decode_alarm(body) for key, body in journal[0]["alarms"]}
+    records = {key[0]: DECODERS["alarms"](body) for key, body in journal[0]["alarms"]}
     for number, shown in said["evidence"].items():
         evidence = msgspec.to_builtins(keeper.evidence([*records[int(number)].episodes]))
         assert [photo["jpeg"] for photo in evidence["photos"]] == [photo["jpeg"] for photo in shown["photos"]]
@@ -239,7 +236,7 @@ def test_the_newest_version_catches_the_stored_fault_and_knows_the_stored_normal
 @pytest.mark.parametrize(("name", "backend_class"), [("pump", RefitBackend), ("gate", PhotoRefitBackend)])
 def test_a_refit_of_the_first_version_learns_the_stored_period_and_verdicts(stored, journal, name, backend_class):
     versions, files = registry_of(stored / "coordinator")
-    first, jobs = versions[f"{name}:1"], (decode_job(body) for _, body in journal[0]["jobs"])
+    first, jobs = versions[f"{name}:1"], (DECODERS["jobs"](body) for _, body in journal[0]["jobs"])
     job = job_from(
         next(each.spec for each in jobs if each.id == name) | {"retrain": {"model": first.ref, "old_rows": 0.5}}
     )

@@ -30,11 +30,11 @@ from fog_common.privacy.ledger import FolderLedgerStore
 from fog_common.runtime.checkpoints import record
 from fog_common.runtime.machine import Blob
 from fog_common.wire.files.projects import ShippedProject, job_learner_files
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.restore import restore
 from fog_coordinator.state.effects import JournalTables
-from fog_coordinator.state.jobs.job import Job, decode_job
-from fog_coordinator.state.nodes.node import decode_node
+from fog_coordinator.state.jobs.job import Job
 from fog_learning.core.arrays import Arrays, to_float64
 from fog_learning.job.base_weights import pinned_base_files
 from fog_learning.methods.fcddt.trunk import Trunk
@@ -107,7 +107,7 @@ class Recording:
 
     def job(self, name: str) -> Job:
         tables, _ = self.journal
-        return decode_job(dict(tables["jobs"])[name,])
+        return DECODERS["jobs"](dict(tables["jobs"])[name,])
 
     def models(self, job: Job) -> dict[int | None, bytes]:
         """Return the models of a finished job from the coordinator's folder, in the form of `models_of`."""
@@ -127,7 +127,7 @@ class Recording:
         world.kernel.run(clock + 60)
         _copy_files(self.folder / "coordinator", world.coordinator.files)
         for name, node in world.nodes.items():
-            node.profile = replace(node.profile, links=decode_node(dict(tables["nodes"])[name,]).profile.links)
+            node.profile = replace(node.profile, links=DECODERS["nodes"](dict(tables["nodes"])[name,]).profile.links)
             if self.project():
                 node._limits = replace(node._limits, policy=msgspec.convert(self.trusting_policy(), Policy))
             self._fill_disk(node.disk, self.folder / name)

@@ -43,8 +43,8 @@ from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.result_checks import sender_refusal
 from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.state.effects import Effect, JournalRecord, JournalTables, SendReply, SendToNode, ShareResult
-from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.jobs.job_table import JobChecker
 from fog_coordinator.state.timeouts import Rules
 
@@ -346,7 +346,7 @@ class CoordinatorWorld:
         """Assert that no node learns of a view before it is in the journal."""
         if isinstance(message, Desired):
             for job in message.jobs:
-                row = decode_job(self.journal_rows["jobs"][job.job,])
+                row = DECODERS["jobs"](self.journal_rows["jobs"][job.job,])
                 assert job.placement.view <= row.view, (
                     f"{node} hears of view {job.placement.view}, the journal has {row.view}"
                 )

@@ -52,13 +52,14 @@ def holds_verdicts_or_labels(folder: Path, own_verdicts: int = 0) -> bool:
     from fog_agent.shared.capture_config import stored_models
     from fog_agent.shared.capture_store import CaptureStore
     from fog_coordinator.alarms import records
+    from fog_coordinator.restart.unreadable_rows import decode_rows
     from fog_coordinator.shell.journal import JOURNAL_FILE, Journal
 
     if not (folder / "coordinator" / JOURNAL_FILE).exists():
         return False
     try:
         with closing(Journal.in_folder(folder / "coordinator")) as journal:
-            alarms = [records.decode_alarm(body) for _, body in journal.load().get(records.TABLE, ())]
+            alarms = decode_rows(journal.load())[0][records.TABLE].values()
         states = (CaptureStore(node, model).state(0) for node in folder.iterdir() for model in stored_models(node))
         has_verdicts = sum(alarm.verdict is not None for alarm in alarms) > own_verdicts
         return has_verdicts or any(state.labelled or state.labels_total for state in states)

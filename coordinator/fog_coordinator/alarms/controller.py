@@ -24,7 +24,7 @@ from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords, Witness
 from fog_coordinator.alarms.verdicts import Verdicts
 from fog_coordinator.alarms.watch_table import MachinePeriod, WatchTable, short_digest
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.state.effects import JournalTables, Notice, SendToNode
+from fog_coordinator.state.effects import Notice, SendToNode, StoredRows
 from fog_coordinator.state.jobs.source_reports import sources_on
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.wall_clock import WallClock
@@ -43,19 +43,16 @@ OUTDATED_NODES: Final = "the nodes that wait for an upgrade"
 
 
 class AlarmController:
-    def __init__(self, nonce: str, fleet_state: FleetState, tables: JournalTables, wall_clock: WallClock) -> None:
-        def rows(table: str) -> Iterator[bytes]:
-            return (body for _, body in tables.get(table, []))
-
+    def __init__(self, nonce: str, fleet_state: FleetState, tables: StoredRows, wall_clock: WallClock) -> None:
         self._effects = effects = fleet_state.effects
         self._nodes, self._jobs = fleet_state.node_table, fleet_state.job_table
         self._models, self._wall_clock = fleet_state.models, wall_clock
-        self.records = AlarmRecords(rows(records.TABLE), effects)
-        self.table = MachineTable(rows(machine_table.TABLE), effects)
-        self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
+        self.records = AlarmRecords(tables[records.TABLE].values(), effects)
+        self.table = MachineTable(tables[machine_table.TABLE].values(), effects)
+        self.notifier = Notifier(nonce, tables[notifier.TABLE].values(), effects)
         self.states = MachineStates(self.table, self._nodes, self._jobs)
         self.verdicts = Verdicts(self.records)
-        self.watches = WatchTable(rows(watch_table.TABLE), effects)
+        self.watches = WatchTable(tables[watch_table.TABLE].values(), effects)
         self.settings = NodeSettings(fleet_state, self.table, self.records, self.verdicts, self.watches)
         self.conditions: dict[Watch, Condition] = {}
         """As of the last sweep."""

@@ -48,14 +48,11 @@ class LostDisk(Struct, frozen=True):
         return self.disk_id == (profile.disk_id or "") or (not self.disk_id and has_recordings)
 
 
-decode_lost_disk = msgspec.msgpack.Decoder(LostDisk).decode
-
-
 class LostDisks:
-    def __init__(self, rows: Iterable[bytes], fleet_state: FleetState, alarms: AlarmController) -> None:
+    def __init__(self, rows: Iterable[LostDisk], fleet_state: FleetState, alarms: AlarmController) -> None:
         self._effects, self._nodes, self._alarms = fleet_state.effects, fleet_state.node_table, alarms
         self._by_node: dict[str, list[LostDisk]] = {}
-        for disk in sorted(map(decode_lost_disk, rows), key=lambda disk: disk.lost_at):
+        for disk in sorted(rows, key=lambda disk: disk.lost_at):
             self._by_node.setdefault(disk.node, []).append(disk)
         alarms.verdicts.has_lost_evidence = self.has_lost_evidence
 

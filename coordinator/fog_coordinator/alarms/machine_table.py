@@ -69,11 +69,8 @@ class StoredSilence(Struct, frozen=True, tag="silence"):
     silence: Silence
 
 
-decode_machine_row = msgspec.msgpack.Decoder(Watch | Forgotten | Sensitivity | StoredSilence).decode
-
-
 class MachineTable:
-    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+    def __init__(self, rows: Iterable[Watch | Forgotten | Sensitivity | StoredSilence], effects: EffectQueue) -> None:
         self._effects = effects
         self.watches: dict[tuple[str, str], dict[MachineId, Watch]] = {}
         """By job and node."""
@@ -82,7 +79,7 @@ class MachineTable:
         """By node, the names of the machines that have a sensitivity."""
         self._silences: dict[tuple[str, str], Silence] = {}
         self._forgotten: dict[tuple[str, str, MachineId], Forgotten] = {}
-        for row in map(decode_machine_row, rows):
+        for row in rows:
             if isinstance(row, Watch):
                 self.watches.setdefault((row.job, row.node), {})[row.id] = row
             elif isinstance(row, Forgotten):

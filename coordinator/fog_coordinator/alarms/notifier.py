@@ -39,9 +39,6 @@ class WaitingNotice(Struct, frozen=True):
     notice: Notice
 
 
-decode_notice = msgspec.msgpack.Decoder(WaitingNotice).decode
-
-
 class _Outbox(Struct):
     waiting: dict[int, Notice] = {}
     sending: tuple[int, ...] = ()
@@ -87,7 +84,7 @@ class _Outbox(Struct):
 
 
 class Notifier:
-    def __init__(self, nonce: str, rows: Iterable[bytes], effects: EffectQueue) -> None:
+    def __init__(self, nonce: str, rows: Iterable[WaitingNotice], effects: EffectQueue) -> None:
         self.addresses: Mapping[str, str] = {}
         """Maps a lasting id of each address to its name for people. The shell sets it, and keeps the addresses."""
         self._nonce = nonce
@@ -96,7 +93,7 @@ class Notifier:
         self._last_number = 0
         self._rate_limit = RateLimit(BURST, 1 / SUMMARY_EVERY_S)
         self._tests: dict[str, dict[str, Delivery]] = {}
-        for row in sorted(map(decode_notice, rows), key=lambda row: row.number):
+        for row in sorted(rows, key=lambda row: row.number):
             self._outboxes[row.address].waiting[row.number] = row.notice
             self._last_number = row.number
 

@@ -157,19 +157,16 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
         )
 
 
-decode_alarm = msgspec.msgpack.Decoder(AlarmRecord).decode
-
-
 class AlarmRecords:
     """All records. `recent` has those that go on, may recur, or still owe a message. Times are Unix times."""
 
-    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+    def __init__(self, rows: Iterable[AlarmRecord], effects: EffectQueue) -> None:
         self._effects = effects
         self.by_number: dict[int, AlarmRecord] = {}
         self.by_machine: dict[str, list[AlarmRecord]] = {}
         self.recent: dict[int, AlarmRecord] = {}
         self._by_episode: dict[tuple[str, str], AlarmRecord] = {}
-        for record in sorted(map(decode_alarm, rows), key=lambda record: record.number):
+        for record in sorted(rows, key=lambda record: record.number):
             self._index(record)
             self._by_episode.update(((part.node, part.key), record) for part in record.parts if part.key)
             if record.due_message or record.ended_at is None:

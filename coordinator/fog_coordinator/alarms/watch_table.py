@@ -108,9 +108,6 @@ class MachinePeriod(Struct, kw_only=True, tag="period"):
         return f"learning, {unit} {max(0, int(elapsed_s // unit_s)) + 1} of {ceil(round(length_s / unit_s, 3))}"
 
 
-decode_watch_row = msgspec.msgpack.Decoder(SourceWatch | MachinePeriod).decode
-
-
 class RefitFailure(Struct):
     at: float
     count: int
@@ -135,14 +132,14 @@ class Progress(Struct):
 
 
 class WatchTable:
-    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+    def __init__(self, rows: Iterable[SourceWatch | MachinePeriod], effects: EffectQueue) -> None:
         self._effects = effects
         self.by_model: dict[str, SourceWatch] = {}
         self.periods: dict[str, dict[str, MachinePeriod]] = {}
         """By model and machine."""
         self.next_step_at = 0.0
         self._progress: dict[str, Progress] = {}
-        for row in map(decode_watch_row, rows):
+        for row in rows:
             self._index(row)
 
     def progress(self, model: str) -> Progress:

@@ -29,7 +29,7 @@ from fog_common.wire.types import Finite, ShortBytes, ShortStr, Text, Tier
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
-from fog_coordinator.state.effects import JournalRow, JournalTables, SendToNode, TemporaryUser
+from fog_coordinator.state.effects import JournalRow, SendToNode, StoredRows, TemporaryUser
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.wall_clock import WallClock
 
@@ -64,9 +64,6 @@ class EnrolmentToken(Struct, frozen=True):
         return JournalRow("tickets", (self.node,), msgspec.msgpack.encode(self))
 
 
-decode_enrolment_token = msgspec.msgpack.Decoder(EnrolmentToken).decode
-
-
 class Enrolments:
     """Issues one-time keys to operators, exchanges them for node certificates, and renews those certificates.
 
@@ -78,7 +75,7 @@ class Enrolments:
     def __init__(
         self,
         fleet_state: FleetState,
-        tables: JournalTables,
+        tables: StoredRows,
         audit: AuditTrail,
         operators: Operators,
         admit_node: Callable[[float, str, NodeRecord], None],
@@ -95,10 +92,7 @@ class Enrolments:
         self._operators = operators
         self._admit_node = admit_node
         self._wall_clock = wall_clock
-        self._tokens = {
-            token.node: self._adjust_for_downtime(token)
-            for token in (decode_enrolment_token(body) for _, body in tables.get("tickets", []))
-        }
+        self._tokens = {token.node: self._adjust_for_downtime(token) for token in tables["tickets"].values()}
         if self._credentials.issuer is None:
             self._tokens.clear()
         for token in self._tokens.values():

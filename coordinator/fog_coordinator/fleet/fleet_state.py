@@ -30,7 +30,7 @@ from fog_coordinator.security.revocations import Revocations
 from fog_coordinator.security.table_mac import TableMac
 from fog_coordinator.security.user_directories import ManagementApi
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import CopyResult, EffectQueue, EraseResult, JournalTables
+from fog_coordinator.state.effects import CopyResult, EffectQueue, EraseResult, StoredRows
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobChecker, JobTable
 from fog_coordinator.state.jobs.worker_reports import EndingJobs
@@ -83,7 +83,7 @@ class FleetState:
     def __init__(
         self,
         nonce: str,
-        tables: JournalTables,
+        tables: StoredRows,
         rules: Rules,
         check_job: JobChecker,
         secret: str,
@@ -108,12 +108,9 @@ class FleetState:
             ManagementApi() if credentials.rabbitmq else None,
         )
 
-        def rows_by_name(table: str) -> dict[str, bytes]:
-            return {str(name): body for (name, *_), body in tables.get(table, [])}
-
         # "standings" is the journal's name for the rows that record certificates and revocations.
-        self.revocations = Revocations(rows_by_name("standings"), self.broker_users, self.effects)
-        records = OperatorRecords(nodes, rows_by_name("records"), self.revocations, rows_by_name("labels"))
+        self.revocations = Revocations(tables["standings"], self.broker_users, self.effects)
+        records = OperatorRecords(nodes, tables["records"], self.revocations, tables["labels"])
         for name in records.inference_clients():
             record = records.get(name)
             if record is None:
@@ -123,13 +120,11 @@ class FleetState:
             if not is_allowed_by_config_only:
                 self._update_device_access(name, record)
         self.node_table = NodeTable(
-            rules.offline_after_s,
-            [body for _, body in tables.get("nodes", [])],
+            rules,
+            tables["nodes"].values(),
             records,
             credentials,
-            rows_by_name("keys"),
-            rules.slow_offline_after_s,
-            rules.max_stall_s,
+            tables["keys"],
         )
         self.job_table = JobTable(check_job, tables)
         self.models = ModelRegistry(tables, self.effects)

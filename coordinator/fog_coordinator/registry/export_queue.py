@@ -16,7 +16,7 @@ from msgspec import Struct
 from fog_common.grouping import drop_oldest
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import Export
-from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, JournalTables
+from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, StoredRows
 
 RETRY_S: Final = 5.0
 """How long the verdict "unknown" is remembered. A request after that starts a new attempt."""
@@ -39,11 +39,9 @@ class CheckOutcome(Struct, frozen=True):
 class CheckQueue:
     """The checks that wait or run, in order, and the reasons of those that have failed lately."""
 
-    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+    def __init__(self, tables: StoredRows, effects: EffectQueue) -> None:
         self._effects = effects
-        self._checks = {
-            int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])
-        }
+        self._checks: dict[int, CheckModel] = tables["checks"]
         self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
         """The reason of each failure and when it expires, by the check's subject: (name, version number, file digest).
 

@@ -17,7 +17,7 @@ from fog_common.wire.api.version_choice import VersionChoice, choose_newest_usab
 from fog_common.wire.serving.deployment import Export, Precision
 from fog_coordinator.registry.export_queue import CheckQueue
 from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
-from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalTables
+from fog_coordinator.state.effects import CheckModel, EffectQueue, StoredRows
 from fog_learning.job.export_job import check_precision
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models import MODELS, needs_torch_to_export
@@ -60,7 +60,7 @@ def export_check_for(version: ModelVersion, claimed_export: Export | None = None
 class ModelRegistry:
     """All versions of all models. Each change is written to the journal."""
 
-    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+    def __init__(self, tables: StoredRows, effects: EffectQueue) -> None:
         self._effects = effects
         self.checks = CheckQueue(tables, effects)
         self._records: dict[str, dict[int, VersionRecord]] = {}

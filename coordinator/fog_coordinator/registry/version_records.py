@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from fog_common.compat.formats import FORMAT, FormatError, check_json_format
 from fog_common.wire.api.models import ModelVersion
-from fog_coordinator.state.effects import JournalRow, JournalTables
+from fog_coordinator.state.effects import JournalRow, StoredRows
 
 VERSION_ROWS: Final = "versions"
 VERSION_COPIES: Final = "version_copies"
@@ -38,16 +38,16 @@ def record_row(name: str, number: int, record: VersionRecord | None) -> JournalR
     return JournalRow(VERSION_ROWS, (name, number), None if record is None else msgspec.json.encode(record))
 
 
-def load_records(tables: JournalTables) -> Iterator[tuple[str, int, VersionRecord | FormatError | None, bool]]:
+def load_records(tables: StoredRows) -> Iterator[tuple[str, int, VersionRecord | FormatError | None, bool]]:
     """Yield (name, number, the newer of journal row and copy, whether the two differ) for each version, in order.
 
     The record is None if neither can be read. If either has an unknown format version, the FormatError takes its place,
     because the readable one may be out of date and must not replace it.
     """
-    rows = dict(tables.get(VERSION_ROWS, []))
-    copies = dict(tables[VERSION_COPIES]) if VERSION_COPIES in tables else rows
+    rows = tables[VERSION_ROWS]
+    copies = tables.get(VERSION_COPIES, rows)
     for key in sorted({*rows, *copies}):
-        name, number = str(key[0]), int(key[1])
+        name, number = key
         bodies = dict.fromkeys([rows.get(key, b""), copies.get(key, b"")])  # one item if the two are equal
         try:
             records = [record for body in bodies if (record := _decode_record(body, f"{name}:{number}")) is not None]

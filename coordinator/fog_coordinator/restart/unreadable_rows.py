@@ -1,50 +1,53 @@
-"""Filters out the rows that cannot be decoded from the journal.
+"""Decodes the rows of the journal.
 
-The coordinator can then start without them, and tells the operator what is missing.
+The coordinator starts without those that cannot be decoded, and tells the operator what is missing.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
 
-from fog_coordinator.alarms.lost_disks import decode_lost_disk
-from fog_coordinator.alarms.machine_table import decode_machine_row
-from fog_coordinator.alarms.notifier import decode_notice
-from fog_coordinator.alarms.records import decode_alarm
-from fog_coordinator.alarms.watch_table import decode_watch_row
-from fog_coordinator.fleet.enrolment import decode_enrolment_token
-from fog_coordinator.security.audit import decode_entry
-from fog_coordinator.security.revocations import decode_certificate_row
-from fog_coordinator.state.counters import decode_worker_counters
-from fog_coordinator.state.effects import CheckModel, JournalTables
-from fog_coordinator.state.jobs.history import decode_line, decode_round
-from fog_coordinator.state.jobs.job import decode_job
-from fog_coordinator.state.jobs.usage import decode_usage
-from fog_coordinator.state.nodes.node import decode_node
-from fog_coordinator.state.nodes.operator_records import decode_labels, decode_record
+from fog_common.wire.api.access_control import AuditEntry, NodeLabels, NodeRecord
+from fog_coordinator.alarms.lost_disks import LostDisk
+from fog_coordinator.alarms.machine_table import Forgotten, Sensitivity, StoredSilence, Watch
+from fog_coordinator.alarms.notifier import WaitingNotice
+from fog_coordinator.alarms.records import AlarmRecord
+from fog_coordinator.alarms.watch_table import MachinePeriod, SourceWatch
+from fog_coordinator.fleet.enrolment import EnrolmentToken
+from fog_coordinator.security.revocations import CertificateRow
+from fog_coordinator.state.counters import WorkerCountersRow
+from fog_coordinator.state.effects import CheckModel, JournalTables, StoredRows
+from fog_coordinator.state.jobs.history import ClosedRound, LogLine
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.usage import UsageRow
+from fog_coordinator.state.nodes.node import NodeRow
 from fog_coordinator.state.retraining import decode_loop
 
+_MSGPACK_TYPES: Final[dict[str, Any]] = {
+    "nodes": NodeRow,
+    "jobs": Job,
+    "rounds": ClosedRound,
+    "log": LogLine,
+    "counts": WorkerCountersRow,
+    "usage": UsageRow,
+    "records": NodeRecord,
+    "labels": NodeLabels,
+    "standings": CertificateRow,
+    "tickets": EnrolmentToken,
+    "audit": AuditEntry,
+    "alarms": AlarmRecord,
+    "machines": Watch | Forgotten | Sensitivity | StoredSilence,
+    "notices": WaitingNotice,
+    "watches": SourceWatch | MachinePeriod,
+    "losses": LostDisk,
+}
 DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
-    "nodes": decode_node,
-    "jobs": decode_job,
-    "rounds": decode_round,
-    "log": decode_line,
-    "counts": decode_worker_counters,
-    "usage": decode_usage,
-    "records": decode_record,
-    "labels": decode_labels,
+    **{name: msgspec.msgpack.Decoder(row_type).decode for name, row_type in _MSGPACK_TYPES.items()},
     "loops": decode_loop,
-    "standings": decode_certificate_row,
-    "tickets": decode_enrolment_token,
-    "audit": decode_entry,
-    "alarms": decode_alarm,
-    "machines": decode_machine_row,
-    "notices": decode_notice,
-    "watches": decode_watch_row,
-    "losses": decode_lost_disk,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
 """The decoder of each journal table.
@@ -56,28 +59,24 @@ and "checks" the pending validations of model files.
 MAX_REASON_CHARS: Final = 200
 
 
-def drop_unreadable_rows(tables: JournalTables) -> tuple[JournalTables, tuple[str, ...]]:
-    """Return the tables without their unreadable rows, and a line for an operator about each affected table.
+def decode_rows(tables: JournalTables) -> tuple[StoredRows, tuple[str, ...]]:
+    """Return the readable rows, and a line for an operator about each table that has others.
 
-    The rows are not deleted from the journal.
+    Unreadable rows are not deleted from the journal. The rows of a table without a decoder stay bytes.
     """
-    readable_tables = dict(tables)
+    stored: StoredRows = defaultdict(dict)
     lines = []
-    for name, decode in DECODERS.items():
-        failures: list[tuple[str, str]] = []
-        readable_rows = []
-        for key, body in tables.get(name, []):
+    for name, rows in tables.items():
+        decode, failures = DECODERS.get(name, bytes), []
+        decoded = stored[name]
+        for key, body in rows:
             try:
-                decode(body)
+                decoded[key if len(key) > 1 else key[0]] = decode(body)
             except Exception as error:  # whatever is wrong with one row, the others are read
-                failures.append(("/".join(map(str, key)), str(error)[:MAX_REASON_CHARS]))
-            else:
-                readable_rows.append((key, body))
+                failures.append(f"{'/'.join(map(str, key))}: {str(error)[:MAX_REASON_CHARS]}")
         if failures:
-            readable_tables[name] = readable_rows
-            first_key, first_reason = failures[0]
             lines.append(
                 f"the journal's table {name} has {len(failures)} rows that cannot be read and are left out; "
-                f"the first, {first_key}: {first_reason}"
+                f"the first, {failures[0]}"
             )
-    return readable_tables, tuple(lines)
+    return stored, tuple(lines)

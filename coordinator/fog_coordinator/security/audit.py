@@ -28,18 +28,13 @@ MAX_TRACKED_USERS: Final = 1000
 MAX_FIELD_CHARS: Final = 200
 
 
-decode_entry = msgspec.msgpack.Decoder(AuditEntry).decode
-
-
 class AuditTrail:
     """The entries of the audit log. It also recognises a request that comes a second time."""
 
-    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+    def __init__(self, rows: Iterable[AuditEntry], effects: EffectQueue) -> None:
         """Load the entries from the journal's rows, which may come in any order."""
         self._effects = effects
-        self._entries = {
-            entry.number: entry for entry in sorted(map(decode_entry, rows), key=lambda entry: entry.number)
-        }
+        self._entries = {entry.number: entry for entry in sorted(rows, key=lambda entry: entry.number)}
         self._next_number = max(self._entries, default=-1) + 1
         self._last_refusals: dict[tuple[str, str], int] = {}
         """The entry number of the last refusal, by user and command."""

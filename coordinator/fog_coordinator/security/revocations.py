@@ -7,7 +7,6 @@ writes as effects for the caller to carry out.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -44,17 +43,14 @@ class CertificateRow(Struct, frozen=True):
     """The id of the newest CA with whose certificate the operator has signed a request."""
 
 
-decode_certificate_row = msgspec.msgpack.Decoder(CertificateRow).decode
-
-
 class Revocations:
     """The revoked names, which the broker is told to block, and the serial numbers for the revocation list."""
 
-    def __init__(self, rows: Mapping[str, bytes], broker_users: BrokerUsers, effects: EffectQueue) -> None:
+    def __init__(self, rows: dict[str, CertificateRow], broker_users: BrokerUsers, effects: EffectQueue) -> None:
         """Load the journal's rows, which are given by name, and block the revoked names at the broker."""
         self._broker_users = broker_users
         self._effects = effects
-        self._rows = {name: decode_certificate_row(body) for name, body in rows.items()}
+        self._rows = rows
         self._revoked = {name for name, row in self._rows.items() if row.revoked_by}
         self.revoked_operators = {
             name: row.revoked_by for name, row in self._rows.items() if row.revoked_by and row.is_operator

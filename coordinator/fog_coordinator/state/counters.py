@@ -111,9 +111,9 @@ class EnergyReading(Struct, frozen=True):
 class WorkerCounters:
     """The totals of the counters of all workers of one job."""
 
-    def __init__(self, body: bytes | None = None) -> None:
-        """Start from zero, or restore the totals from the `body` of a journal row that `row()` has made."""
-        stored = decode_worker_counters(body) if body is not None else WorkerCountersRow()
+    def __init__(self, stored: WorkerCountersRow | None = None) -> None:
+        """Start from zero, or restore the totals from a journal row that `row()` has made."""
+        stored = stored or WorkerCountersRow()
         self.sums: dict[str, float] = stored.sums
         self._workers: dict[str, CounterTotals] = stored.workers
 
@@ -169,9 +169,6 @@ class WorkerCountersRow(Struct):
     sums: FleetCounters = {}
     workers: FleetItemsBy[Id, CounterTotals] = {}
     """For each node, the totals of its successive workers."""
-
-
-decode_worker_counters = msgspec.msgpack.Decoder(WorkerCountersRow).decode
 
 
 def flatten_counters(worker: WorkerState, sources: Iterable[SourceState] = ()) -> dict[str, float]:

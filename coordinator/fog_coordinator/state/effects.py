@@ -7,8 +7,9 @@ performs the effects one at a time, in order.
 from __future__ import annotations
 
 import hashlib
+from collections import defaultdict
 from collections.abc import Iterable
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -213,6 +214,8 @@ Effect = (
 
 JournalTables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal. It maps the name of each table to its (key, body) rows, sorted by key."""
+StoredRows = defaultdict[str, dict[Any, Any]]
+"""A journal's decoded rows, by table and key. A key of one column is that column's value, and no tuple."""
 
 
 class EffectQueue:

@@ -17,7 +17,7 @@ from fog_common.ids import Id
 from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES, Cycle, LoopFile
 from fog_common.wire.files.projects import job_projects
 from fog_common.wire.types import Finite, NonNegativeInt, ShortStr
-from fog_coordinator.state.effects import EffectQueue, JournalRow, JournalTables
+from fog_coordinator.state.effects import EffectQueue, JournalRow, StoredRows
 
 LOOP_FORMAT: Final = 1
 MAX_KEPT_CYCLES: Final = 20
@@ -69,11 +69,10 @@ def decode_loop(body: bytes) -> Loop:
 class LoopTable:
     """All retraining loops, by the name of their model."""
 
-    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+    def __init__(self, tables: StoredRows, effects: EffectQueue) -> None:
         """Load the loops from the journal's `tables`. Changes are queued in `effects` and written later."""
         self._effects = effects
-        loops = (decode_loop(body) for _, body in tables.get("loops", []))
-        self.by_model = {loop.file.model: loop for loop in loops}
+        self.by_model: dict[str, Loop] = tables["loops"]
         self.wait_reasons: dict[str, str] = {}
         """For each model, what its loop was waiting for when it was last examined."""
         self.next_step_at = 0.0

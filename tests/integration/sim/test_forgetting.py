@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from fog_common.wire.api.requests import ForgetMachine
@@ -112,6 +111,6 @@ def test_a_node_is_told_of_the_end_of_its_job_and_of_nothing_less(world, absence
 
 def test_a_machine_that_an_earlier_release_has_marked_stays_forgotten():
     marked = Watch("s", "m", "pi-1", "hall", MachineId("pump", "a"), "mqtt", is_forgotten=True)
-    table = MachineTable([msgspec.msgpack.encode(marked)], EffectQueue())
+    table = MachineTable([marked], EffectQueue())
     (watch,) = table.all_watches()
     assert table.is_forgotten(watch) and not watch.is_forgotten

@@ -5,6 +5,7 @@ from __future__ import annotations
 from fog_common.wire.serving.alarms import Episode, MachineId
 from fog_coordinator.alarms import records
 from fog_coordinator.alarms.records import KEEP_S, AlarmRecords
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal, copy_journal
 from fog_coordinator.state.effects import EffectQueue, merge_records
 
@@ -36,7 +37,7 @@ def test_records_that_ended_over_90_days_ago_go_and_the_others_are_in_a_copy_of_
     copy_journal(url, tmp_path / "copy")
 
     copy = Journal(f"sqlite:///{tmp_path}/copy")
-    restored = AlarmRecords((body for _, body in copy.load()["alarms"]), EffectQueue())
+    restored = AlarmRecords((DECODERS["alarms"](body) for _, body in copy.load()["alarms"]), EffectQueue())
     copy.close()
     add(restored, "pi-2", 1000)
     assert restored.by_number == stored.by_number and list(restored.by_number) == [1, 3, 4]

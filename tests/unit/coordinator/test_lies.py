@@ -18,8 +18,8 @@ from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.core import Core
 from fog_coordinator.restart import adoption
-from fog_coordinator.restart.unreadable_rows import DECODERS, drop_unreadable_rows
-from fog_coordinator.state.counters import MAX_SUMS, WorkerCounters, decode_worker_counters
+from fog_coordinator.restart.unreadable_rows import DECODERS, decode_rows
+from fog_coordinator.state.counters import MAX_SUMS, WorkerCounters
 from fog_coordinator.state.effects import JournalRecord
 from fog_coordinator.state.jobs.job import Job
 from support.few import tiered_cases
@@ -397,11 +397,11 @@ def test_no_report_makes_rows_of_the_journal_that_cannot_be_read(case: int, name
         table: [(row.key, row.body) for row in rows if row.table == table and row.body is not None]
         for table in DECODERS
     }
-    assert tables["jobs"] and drop_unreadable_rows(tables)[1] == ()
+    assert tables["jobs"] and decode_rows(tables)[1] == ()
 
 
 def test_ever_new_counter_names_take_bounded_memory():
     counters = WorkerCounters()
     for number in range(100):
         counters.update(1.0, "pi-1", number, {f"{number}/{name}": 1.0 for name in range(100)})
-    assert len(decode_worker_counters(counters.row("digits").body or b"").sums) == MAX_SUMS == len(counters.sums)
+    assert len(DECODERS["counts"](counters.row("digits").body or b"").sums) == MAX_SUMS == len(counters.sums)

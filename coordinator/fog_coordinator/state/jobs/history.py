@@ -51,10 +51,6 @@ class LogLine(Struct, frozen=True):
     text: Annotated[str, Meta(max_length=1_000_000)]
 
 
-decode_round = msgspec.msgpack.Decoder(ClosedRound).decode
-decode_line = msgspec.msgpack.Decoder(LogLine).decode
-
-
 def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
     """Count, for each slot, the bitsets (`Slots.bits`) that contain it.
 
@@ -96,9 +92,6 @@ class RoundHistory:
         self.metric_names: set[str] = set()
         """The names of all metrics that any round has, without their breakdowns."""
 
-    def load(self, body: bytes) -> None:
-        self._put(decode_round(body))
-
     def rename(self, job: str) -> list[JournalRow]:
         """Take the job's new id, and return all rows under it."""
         self._job = job
@@ -113,7 +106,7 @@ class RoundHistory:
         self._clear()
         for round_number in rounds:
             if round_number <= last_round:
-                self._put(rounds[round_number])
+                self.put(rounds[round_number])
         self.last_reported_round = min(self.last_reported_round, self.newest_round)
         return [
             JournalRow("rounds", (self._job, round_number), None)
@@ -132,11 +125,11 @@ class RoundHistory:
             if old is not None and old.record == record:
                 continue
             closed_round = ClosedRound(record, now)
-            self._put(closed_round)
+            self.put(closed_round)
             rows.append(JournalRow("rounds", (self._job, record.round), msgspec.msgpack.encode(closed_round)))
         return rows
 
-    def _put(self, closed_round: ClosedRound) -> None:
+    def put(self, closed_round: ClosedRound) -> None:
         round_number = closed_round.record.round
         metrics = closed_round.record.numbers
         if round_number in self.rounds:
@@ -227,8 +220,8 @@ class JobLog:
         self.lines: deque[LogLine] = deque(maxlen=MAX_LOG_LINES)
         self._next_number = 0
 
-    def load(self, bodies: list[bytes]) -> None:
-        for line in sorted((decode_line(body) for body in bodies), key=lambda line: line.number):
+    def load(self, lines: list[LogLine]) -> None:
+        for line in sorted(lines, key=lambda line: line.number):
             self.lines.append(line)
             self._next_number = line.number + 1
 

@@ -679,6 +679,3 @@ def new_job(
         submitted_at,
         order=0,
     )
-
-
-decode_job = msgspec.msgpack.Decoder(Job).decode

@@ -22,11 +22,11 @@ from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.text import format_list, mask_paths_and_numbers
 from fog_coordinator.planning.free_tasks import with_settings
-from fog_coordinator.state.counters import WorkerCounters
-from fog_coordinator.state.effects import JournalRow, JournalTables
+from fog_coordinator.state.counters import WorkerCounters, WorkerCountersRow
+from fog_coordinator.state.effects import JournalRow, StoredRows
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.history import JobLog, RoundHistory
-from fog_coordinator.state.jobs.job import Job, decode_job
+from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.node_loads import NodeLoad, RecentLoads
 from fog_coordinator.state.jobs.usage import RoundUsage
 from fog_coordinator.state.problem_texts import SimilarProblems, truncate_text
@@ -112,7 +112,7 @@ class JobCounters(Struct, frozen=True):
 class JobEntry:
     """A job with its history, log and counters, and the state that only this process of the coordinator has of it."""
 
-    def __init__(self, job: Job, check_job: JobChecker, counters_row: bytes | None = None) -> None:
+    def __init__(self, job: Job, check_job: JobChecker, counters_row: WorkerCountersRow | None = None) -> None:
         """Wrap a job. `counters_row` is the journal's row of its `WorkerCounters`, if there is one."""
         self.job = job
         self.history = RoundHistory(job.id)
@@ -251,7 +251,7 @@ def _deleting_rows(name: str) -> list[JournalRow]:
 class JobTable:
     """Entries by job id, in the order of submission."""
 
-    def __init__(self, check_job: JobChecker, tables: JournalTables) -> None:
+    def __init__(self, check_job: JobChecker, tables: StoredRows) -> None:
         """Load the jobs from the journal's `tables`.
 
         Those that this version cannot run fail, and go into `unreadable`.
@@ -344,23 +344,21 @@ class JobTable:
         self.forgotten.discard(new_id)
         return [*_deleting_rows(name), *entry.history.rename(new_id), *entry.log.rename(new_id), *entry.rows()]
 
-    def _load(self, tables: JournalTables) -> None:
-        counters_rows = {str(name): body for (name, *_), body in tables.get("counts", [])}
-        for _, body in tables.get("jobs", []):
-            job = decode_job(body)
-            entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_rows.get(job.id))
+    def _load(self, tables: StoredRows) -> None:
+        for job in tables["jobs"].values():
+            entry = self._entries[job.id] = JobEntry(job, self._check_job, tables["counts"].get(job.id))
             if job.state not in ENDED_STATES:
                 try:
                     job.apply_job_file(entry.file, entry.method)  # stored rows may lack what follows from the file
                 except ConfigError as error:
                     job.state, job.reason = FAILED, f"this version cannot run it: {error}"
                     self.unreadable.append(job)
-        for (name, *_), body in tables.get("rounds", []):
+        for (name, _), closed_round in tables["rounds"].items():
             if name in self._entries:
-                self._entries[str(name)].history.load(body)
-        for (name, page), body in tables.get("usage", []):  # a job's usage takes several numbered rows
+                self._entries[name].history.put(closed_round)
+        for (name, page), row in tables["usage"].items():  # a job's usage takes several numbered rows
             if name in self._entries:
-                self._entries[str(name)].usage.load(int(page), body)
-        lines = grouped((str(name), body) for (name, *_), body in tables.get("log", []))
+                self._entries[name].usage.load(page, row)
+        lines = grouped((name, line) for (name, _), line in tables["log"].items())
         for name in sorted(lines.keys() & self._entries.keys()):
             self._entries[name].log.load(lines[name])

@@ -108,9 +108,6 @@ class UsageRow(Struct, omit_defaults=True):
     joules: NonNegativeFloat = 0.0
 
 
-decode_usage = msgspec.msgpack.Decoder(UsageRow).decode
-
-
 class RoundUsage:
     """A job's usage by round. Its memory grows with the rounds and with the nodes, but not with their product."""
 
@@ -128,8 +125,7 @@ class RoundUsage:
     def __iter__(self) -> Iterator[UsageSpan]:
         return (span for page in self._pages.values() for span in page)
 
-    def load(self, page: int, body: bytes) -> None:
-        row = decode_usage(body)
+    def load(self, page: int, row: UsageRow) -> None:
         if page:
             self._pages[page] = row.spans
             self._spans |= {(span.first, span.last): (page, span) for span in row.spans}

@@ -376,6 +376,3 @@ class Node(Struct):
             self.protocol,
         )
         return JournalRow("nodes", (self.node,), msgspec.msgpack.encode(row))
-
-
-decode_node = msgspec.msgpack.Decoder(NodeRow).decode

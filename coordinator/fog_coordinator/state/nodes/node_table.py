@@ -11,7 +11,7 @@ the coordinator tell it again what it should run.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from itertools import takewhile
 from math import inf
@@ -27,9 +27,10 @@ from fog_common.wire.protocol import PROTOCOL
 from fog_coordinator.planning.planner import PlanningResult
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import JournalRow
-from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, decode_node
+from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, NodeRow
 from fog_coordinator.state.nodes.operator_records import OperatorRecords
 from fog_coordinator.state.nodes.plausibility import clamp_to_plausible
+from fog_coordinator.state.timeouts import Rules
 
 MAX_NONCES: Final = 8
 LATE_SHARE: Final = 0.6
@@ -46,18 +47,16 @@ class NodeTable:
 
     def __init__(
         self,
-        offline_after_s: float,
-        rows: list[bytes] | None = None,
-        records: OperatorRecords | None = None,
-        credentials: Credentials = Credentials(),
-        keys: Mapping[str, bytes] = {},
-        slow_offline_after_s: float = 0.0,
-        max_stall_s: float = inf,
+        rules: Rules,
+        rows: Iterable[NodeRow],
+        records: OperatorRecords,
+        credentials: Credentials,
+        keys: dict[str, bytes],
     ) -> None:
-        """Load the nodes from the journal's encoded `rows`. `keys` are their enrolled public keys."""
-        self.offline_after_s = offline_after_s
-        self._slow_offline_after_s = max(offline_after_s, slow_offline_after_s)
-        self.min_offline_after_s = min(offline_after_s, max_stall_s)
+        """Load the nodes from the journal's `rows`. `keys` are their enrolled public keys."""
+        self.offline_after_s = offline_after_s = rules.offline_after_s
+        self._slow_offline_after_s = rules.slow_offline_after_s
+        self.min_offline_after_s = min(offline_after_s, rules.max_stall_s)
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
@@ -67,14 +66,13 @@ class NodeTable:
         """Encloses the rest of a job's planning. See `SearchThread.turn`."""
         self.listening_since = 0.0
         """The time at which the coordinator last connected to the broker, or could hear it again."""
-        self.records = records or OperatorRecords()
-        self.public_keys = dict(keys)
+        self.records = records
+        self.public_keys = keys
         """The public key that was enrolled last for each node. It outlives the node, so that older keys never count
         again.
         """
         self.by_name: dict[str, Node] = {}
-        for body in rows or []:
-            row = decode_node(body)
+        for row in rows:
             node = Node(
                 row.node,
                 row.profile,
@@ -85,10 +83,10 @@ class NodeTable:
                 persisted_message_at=row.last_message_at,
                 removed_jobs=row.removed_jobs,
                 max_silence_s=offline_after_s,
+                persisted_totals=dict(row.totals.sums()),
+                metered=row.metered,
             )
             self.by_name[row.node] = node
-            node.persisted_totals = dict(row.totals.sums())
-            node.metered = row.metered
             self._apply_profile(node, row.profile)
         self._by_last_seen = defaultdict(OrderedDict, {offline_after_s: OrderedDict(self.by_name)})
         """The nodes that are not offline, in one queue per value of `max_silence_s`, the longest silent first."""

@@ -11,13 +11,10 @@ from collections.abc import Container, Iterable, Mapping
 
 import msgspec
 
-from fog_common.wire.api.access_control import NodeLabels, NodeRecord
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.serving.devices import DeviceTable
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.node import REVOKED
-
-decode_record = msgspec.msgpack.Decoder(NodeRecord).decode
-decode_labels = msgspec.msgpack.Decoder(NodeLabels).decode
 
 
 class OperatorRecords:
@@ -25,25 +22,25 @@ class OperatorRecords:
 
     def __init__(
         self,
-        configured: Mapping[str, NodeRecord] | None = None,
-        rows: Mapping[str, bytes] = {},
-        revoked: Container[str] = (),
-        labels: Mapping[str, bytes] = {},
+        configured: Mapping[str, NodeRecord] | None,
+        rows: Mapping[str, NodeRecord],
+        revoked: Container[str],
+        labels: dict[str, dict[str, str]],
     ) -> None:
         """Merge the records of the configuration with those of the journal.
 
         Args:
             configured: The configuration's `nodes:`, or None if it has none.
-            rows: The journal's encoded records, by node.
+            rows: The journal's records, by node.
             revoked: The names that have been revoked.
-            labels: The journal's encoded labels, by node.
+            labels: The journal's labels, by node.
         """
         self.is_open_fleet = configured is None
         self.revoked = revoked
         self._configured = set(configured or ())
-        self._records = {**(configured or {}), **{name: decode_record(body) for name, body in rows.items()}}
+        self._records = {**(configured or {}), **rows}
         self._journalled = set(rows)
-        self._labels = {name: decode_labels(body) for name, body in labels.items()}
+        self._labels = labels
         self._devices: DeviceTable | None = None
 
     def __contains__(self, node: object) -> bool:

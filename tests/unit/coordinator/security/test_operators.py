@@ -9,6 +9,7 @@ import pytest
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.security import audit
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.state.effects import EffectQueue
@@ -144,7 +145,7 @@ def test_the_log_is_bounded_in_memory_and_in_the_journal(monkeypatch: pytest.Mon
         assert row.body is not None
         table[row.key] = row.body
     assert [entry.what for entry in trail.last_entries(100)] == [f"pi-{number}" for number in range(25, 35)]
-    assert AuditTrail(table.values(), out).last_entries(100) == trail.last_entries(100)
+    assert AuditTrail(map(DECODERS["audit"], table.values()), out).last_entries(100) == trail.last_entries(100)
 
 
 def test_unknown_commands_share_one_audit_entry(world: CoordinatorWorld):

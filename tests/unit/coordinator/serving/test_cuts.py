@@ -17,10 +17,10 @@ from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.split import LinkMeasurement, SegmentChain, SplitState
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.api.prometheus import MetricsExporter
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.serving.split_choice import RETRY_S
 from fog_coordinator.serving.split_controller import MAX_URGENT_PER_SWEEP
 from fog_coordinator.state.effects import SendToNode
-from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS
 from fogctl.show.servers import server_lines
 from support.chain import BLOCKS
@@ -131,7 +131,7 @@ def test_extreme_reported_values_raise_no_exception(objective: str):
         world.run(1.0, 0.25)
         shown = world.query(ReadJob("s")).serving
         assert "\x1b" not in "".join(server_lines(shown)) and world.core.validate_state() == []
-        assert decode_job(world.journal_rows["jobs"]["s",]).serving.split_state.entries and MetricsExporter(
+        assert DECODERS["jobs"](world.journal_rows["jobs"]["s",]).serving.split_state.entries and MetricsExporter(
             world.core
         ).collect(world.now, connected=True, rejected={})
 
