@@ -16,7 +16,7 @@ MAX_NAMED_NODES = 20
 def raises_alarms(job: Job) -> bool:
     if job.serving is None or not job.source_names:
         return False
-    return bool(job.spec["method"].get("alarm_classes")) or is_anomaly_detector(job.serving.active.export.signature)
+    return bool(job.spec["method"].get("alarm_classes")) or is_anomaly_detector(job.serving.signature)
 
 
 def missing_consent(job: Job, node: Node) -> str | None:
@@ -33,7 +33,7 @@ def consent_warnings(job: Job, node_table: NodeTable) -> list[str]:
         f"shows the curves and photos of its alarms to nobody; add `{job.user}` to `policy.capture.labellers` in its "
         "agent.yaml, and restart its agent"
     )
-    nodes = [node for node in filter(None, map(node_table.get, job.roster)) if not node.profile.evidence_viewers]
+    nodes = [node for node in node_table.known(job.roster) if not node.profile.evidence_viewers]
     return group_nodes_by_text(
         sorted((node.node, missing_consent(job, node) or no_viewer) for node in nodes), MAX_NAMED_NODES
     )

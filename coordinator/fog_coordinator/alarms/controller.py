@@ -159,8 +159,7 @@ class AlarmController:
 
     def _sharing_nodes(self) -> Iterator[tuple[str, str]]:
         """Yield each job with each node that has a role for its shared machines."""
-        placed = (entry.job for entry in self._jobs.placed)
-        return ((job.id, name) for job in placed if job.serving for name in job.serving.machines.roles)
+        return ((job.id, name) for job in self._jobs.placed_jobs if job.serving for name in job.serving.machines.roles)
 
     def _begin_periods(self, time: float, node: str, worker: WatchReport) -> None:
         """A machine of a watch begins to learn when the model first sees it."""
@@ -237,14 +236,14 @@ class AlarmController:
         names = {name for kind, name, _ in self._suspected_since if kind == "unreachable"}
         names.update(watch.node for watch in self.table.all_watches() if not self.table.is_forgotten(watch))
         names.update(name for _, name in self._sharing_nodes())
-        nodes = filter(None, map(self._nodes.get, sorted(names)))
+        nodes = self._nodes.known(sorted(names))
         return [node for node in nodes if node.state == OFFLINE and self._is_away(node)]
 
     def _is_away(self, node: Node) -> bool:
         """Whether a running model lacks the node, and nobody has taken it out on purpose."""
         if node.online or node.drain or node.revoked:
             return False
-        return any(entry.job.state == RUNNING and sources_on(entry.job, node) for entry in self._jobs.placed)
+        return any(job.state == RUNNING and sources_on(job, node) for job in self._jobs.placed_jobs)
 
     def _raise_alarms(
         self, now: float, conditions: Mapping[Watch, Condition], states: Mapping[tuple[str, str], set[str]]
@@ -266,7 +265,7 @@ class AlarmController:
         for record in self.records.ongoing():
             its_states = states.get((record.machine, record.model), set())
             if (record.kind, record.machine) == ("unreachable", OUTDATED_NODES):
-                nodes = filter(None, map(self._nodes.get, unknown_nodes))
+                nodes = self._nodes.known(unknown_nodes)
                 is_over = all(node.protocol == PROTOCOL or node.state == OFFLINE for node in nodes)
             elif record.kind == "unreachable":
                 node = self._nodes.get(record.node)

@@ -99,7 +99,7 @@ class MachineStates:
 
     def update_watches(self, now: float) -> dict[Watch, Condition]:
         """Follow the jobs, and return the condition of each machine."""
-        running = [entry.job for entry in self._jobs.placed if entry.job.state == RUNNING and entry.job.source_names]
+        running = [job for job in self._jobs.source_jobs if job.state == RUNNING]
         for job in running:
             self._follow_moves(job)
             for node in self._wanted_nodes(job):
@@ -136,7 +136,7 @@ class MachineStates:
             return ()
         return tuple(
             node.node
-            for node in filter(None, map(self._nodes.get, sorted(machine.roles.keys() - {watch.node})))
+            for node in self._nodes.known(sorted(machine.roles.keys() - {watch.node}))
             if role_states(job, node).get(watch.id.source, {}).get(watch.id.name, "down") != "down" and not node.leaving
         )
 
@@ -147,7 +147,7 @@ class MachineStates:
 
     def _loss_grace_s(self, watch: Watch, job: Job) -> float:
         """Another member that names machines on this source may be about to go on with it."""
-        others = filter(None, map(self._nodes.get, {*job.roster} - {watch.node}))
+        others = self._nodes.known({*job.roster} - {watch.node})
         namers = (node for node in others if watch.id.source in (node.profile.named_sources or ()))
         return RESTART_GRACE_S if watch.id.name and any(node.profile.site == watch.site for node in namers) else 0.0
 
@@ -180,7 +180,7 @@ class MachineStates:
         named = (node.profile.named_sources or {}).get(source)
         return named is not None and any(
             (member.profile.site, (member.profile.named_sources or {}).get(source)) == (node.profile.site, named)
-            for member in filter(None, map(self._nodes.get, job.roster))
+            for member in self._nodes.known(job.roster)
         )
 
     def _once_each(self, conditions: dict[Watch, Condition]) -> dict[Watch, Condition]:
@@ -208,7 +208,7 @@ class MachineStates:
             node for node in self._nodes if node.online and not node.exclusion_reason and node.node not in members
         )
         wanted = matching_nodes(selection, others) if selection.count is None else ()
-        return [*filter(None, map(self._nodes.get, job.roster)), *wanted]
+        return [*self._nodes.known(job.roster), *wanted]
 
     def _add_watch(self, job: Job, node: Node, machine: MachineId) -> None:
         if job.serving is not None:
@@ -269,4 +269,4 @@ def _condition_of_source(watch: Watch, job: Job, node: Node, worker: WorkerState
 
 
 def _connecting_grace_s(watch: Watch, job: Job) -> float:
-    return connecting_grace_s(watch.kind, job.serving.active.export.signature if job.serving else None)
+    return connecting_grace_s(watch.kind, job.serving.signature if job.serving else None)

@@ -188,7 +188,7 @@ def forget(core: Core, now: float, user: str, request: ForgetMachine) -> Forgott
     try:
         names = _names_for(request.machine, {watch.machine for watch in watches})
     except ConfigError as error:
-        nodes = filter(None, map(core.node_table.get, sorted({watch.node for watch in watches})))
+        nodes = core.node_table.known(sorted({watch.node for watch in watches}))
         if withholding := format_list([node.node for node in nodes if not node.profile.reports_alarms]):
             remedy = "stop its job and serve the model again, since its machines are unknown without `policy.alarms`"
             raise ConfigError(f"{error}. If it is on {withholding}, {remedy}") from None

@@ -149,7 +149,7 @@ def movable_tasks_on(core: Core, name: str) -> list[str]:
     """Return the movable tasks, such as 'server of digits', that run on the node or still need a checkpoint from it."""
 
     def holds_up_drain(assignment: Assignment) -> bool:
-        needs_checkpoint = assignment.checkpoint_source == name and not assignment.checkpoint_fetched
+        needs_checkpoint = assignment.pending_source == name
         return assignment.movable and (assignment.node == name or needs_checkpoint)
 
     return _matching_tasks(core, name, holds_up_drain)

@@ -125,7 +125,7 @@ def _add_sources(samples: Samples, entry: JobEntry, node_table: NodeTable, repor
         add_source_counter_samples(samples, job.id, name, counters)
     if not job.source_names or job.state not in PLACED_STATES:
         return
-    for node in filter(None, map(node_table.get, reporting_members)):
+    for node in node_table.known(reporting_members):
         if not node.leaving:
             add_source_gauge_samples(samples, job.id, node.node, *current_sources(job, node))
 

@@ -156,14 +156,14 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
 
 def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
     """Where no node reports alarms, nobody can confirm a fault, and agreement stays the gate."""
-    if not (job.source_names and is_anomaly_detector(serving.active.export.signature) and serving.entries_can_compare):
+    if not (job.source_names and is_anomaly_detector(serving.signature) and serving.entries_can_compare):
         return False
-    return any(node.profile.reports_alarms for node in filter(None, map(core.node_table.get, job.roster)))
+    return any(node.profile.reports_alarms for node in core.node_table.known(job.roster))
 
 
 def _with_default_slowdown(policy: RolloutPolicy, serving: ServingJobState, version: ModelVersion) -> RolloutPolicy:
     is_baseline = version.card is not None and traits_of(version.card.model.get("name")).learns_machines
-    if is_baseline and serving.active.export.signature.windows and policy.max_slowdown == RolloutPolicy().max_slowdown:
+    if is_baseline and serving.signature.windows and policy.max_slowdown == RolloutPolicy().max_slowdown:
         return replace(policy, max_slowdown=BASELINE_SLOWDOWN)
     return policy
 

@@ -32,7 +32,7 @@ def serving_history(core: Core, now: float, request: ReadServingHistory) -> Serv
         for number, step in entry.activity.steps[request.span].items()
         if number > newest_number - step_count
     }
-    classes = answer_classes(job.serving.active.export.signature) if job.serving else None
+    classes = answer_classes(job.serving.signature) if job.serving else None
     names: tuple[str, ...] = ()
     if classes is not None:
         names = classes.names if len(classes.names) <= MAX_SHOWN_CLASSES else _prominent_classes(steps.values())

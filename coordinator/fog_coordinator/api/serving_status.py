@@ -125,7 +125,7 @@ def serving_line(job: Job, info: ServingInfo) -> str:
     ]
     remarks += _drift_remarks(info)
     remarks += _source_remarks(info)
-    if job.serving and (rollout := job.serving.rollout) and not rollout.settled:
+    if (rollout := job.rollout) and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
     answers = "is known to answer" if any(node_info.state == "unknown" for node_info in info.nodes) else "answers"
     return "; ".join([*(versions[:4] or [f"no node {answers} with {info.model}:{info.version}"]), *remarks, requests])
@@ -170,7 +170,7 @@ def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
     ]
     if entry.file.nodes.count is None or len(job.roster) < entry.file.nodes.count:
         non_members = candidates_with_refusals(
-            job, entry.file, entry.method, core.node_table, [other.job for other in core.job_table.placed]
+            job, entry.file, entry.method, core.node_table, core.job_table.placed_jobs
         )
         node_infos += [_excluded_node_info(node.node, reasons[0] if reasons else None) for node, reasons in non_members]
         node_infos += [

@@ -377,7 +377,7 @@ def _machine_wait(job: Job, state: TaskState, node: Node) -> JobWait:
 def _self_reported_wait(job: Job, assignment: Assignment, node: Node) -> JobWait | None:
     """Return what a live task waits for, which is its checkpoint from another node or whatever it reports itself."""
     state = task_state(job, assignment, node)
-    if state is None and assignment.checkpoint_source and not assignment.checkpoint_fetched:
+    if state is None and assignment.pending_source:
         return JobWait(
             f"{assignment.task} is restored on {node.node} from {assignment.checkpoint_source}",
             (assignment.checkpoint_source,),

@@ -53,9 +53,7 @@ def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
 
 def _watch_items(core: Core) -> Iterator[AttentionItem]:
     watches = core.alarms.watches.by_model
-    served = (
-        entry.job.serving.model for entry in core.job_table.placed if entry.job.serving and entry.job.source_names
-    )
+    served = (job.serving.model for job in core.job_table.source_jobs if job.serving)
     for model in sorted({*watches, *served}):
         watch = watches.get(model)
         is_stopped = watch and watch.stopped_at is not None

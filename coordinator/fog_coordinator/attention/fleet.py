@@ -162,7 +162,7 @@ def _node_items(core: Core, now: float) -> Iterator[AttentionItem]:
         step = NextStep("Mend it, then check again.", "fogctl doctor")
         if group.text == AWAITS_ADMISSION:
             step = NextStep("Check the list of such nodes, and admit them all at once.", "fogctl node admit")
-        elif any(node.upgrade_advice == group.text for node in filter(None, map(core.node_table.get, nodes))):
+        elif any(node.upgrade_advice == group.text for node in core.node_table.known(nodes)):
             step = NextStep("Until then it gets no new work, and keeps its alarms.", "fogctl docs upgrade")
         yield item("node", "warning", f"{names(nodes)}: {group.text}", step, nodes=nodes)
     yield from (

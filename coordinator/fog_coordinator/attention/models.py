@@ -120,7 +120,7 @@ class ServedModel:
         self._info: ServingInfo = info
         self._serving: ServingJobState = job.serving
         self._model = info.model
-        self._signature = job.serving.active.export.signature
+        self._signature = job.serving.signature
         self._noun = example_noun(self._signature)
         self._labels = FleetLabels.from_reports(job, core.node_table)
         loop = core.loops.by_model.get(info.model)

@@ -138,8 +138,7 @@ class CaChange:
         return not set(node.profile.cas or ()) <= set(self._cas)
 
     def _has_current_tables(self, node: Node) -> bool:
-        was_told = node.last_desired_content is not None and not node.awaits_heartbeat
-        return was_told and node.confirmed_desired_number == node.desired_number
+        return node.has_confirmed_desired and not node.awaits_heartbeat
 
     @cached_property
     def _trust_list(self) -> bytes:

@@ -542,7 +542,7 @@ class DesiredStateTracker:
         ):
             return None
         sent_excerpts = self._sent_tables.pop(node.node, {})
-        is_confirmed = node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
+        is_confirmed = node.has_confirmed_desired
         confirmed_excerpts = sent_excerpts if is_confirmed else {}
         if revoked is not None:
             has_list = is_confirmed and self._sent_revocations.get(node.node) == revoked.signature
@@ -645,6 +645,6 @@ class DesiredStateTracker:
             return False
         return not any(
             (assignment.node == name and (assignment.movable or assignment.incarnation))
-            or (assignment.checkpoint_source == name and not assignment.checkpoint_fetched)
+            or assignment.pending_source == name
             for assignment in job.assignment_index.involving(name)
         )

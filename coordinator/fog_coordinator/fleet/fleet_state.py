@@ -323,9 +323,9 @@ class FleetState:
     def on_export_changed(self, now: float) -> None:
         """Wake the serving jobs and rollouts after a model's conversion to ONNX has succeeded or failed."""
         self.schedule_admission(now)
-        for entry in self.job_table.placed:
-            if entry.job.serves:
-                self.schedule_reconcile(now, entry.job)
+        for job in self.job_table.placed_jobs:
+            if job.serves:
+                self.schedule_reconcile(now, job)
 
     def may_mark_versions(self, job: Job) -> bool:
         """Whether a job's rollouts may change what the name of the model that it serves means."""
@@ -394,7 +394,7 @@ class FleetState:
         node = self.node_table.get(name)
         if node is None or node.unsent_reason:
             return None
-        jobs = [entry.job for entry in self.job_table.placed if entry.job.involves(name)]
+        jobs = [job for job in self.job_table.placed_jobs if job.involves(name)]
         tasks = sum(len(job.assignments) for job in jobs)
         node.unsent_reason = (
             f"the tables of its {len(jobs)} jobs, {tasks} tasks, take {size_bytes} B, more than the {limit_bytes} B "

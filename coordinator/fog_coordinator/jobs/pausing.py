@@ -47,9 +47,7 @@ def mark_paused(now: float, job: Job, reason: str) -> None:
     for assignment in job.assignments:
         assignment.stop()
         assignment.drain_round = None
-        if assignment.checkpoint_fetched:  # a move is complete, so the old node's checkpoint is not needed
-            assignment.checkpoint_source = ""
-            assignment.checkpoint_fetched = False
+        assignment.drop_fetched_source()
 
 
 def resume(now: float, job: Job, fleet_state: FleetState, text: str) -> None:

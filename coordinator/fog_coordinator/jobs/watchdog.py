@@ -216,11 +216,7 @@ def needs_reconcile(entry: JobEntry, node_table: NodeTable) -> bool:
     # attention while its node is away, a `successor` node is being prepared for it, or it is fetching its checkpoint.
     if any(
         (assignment.movable or assignment.inheritable)
-        and (
-            assignment.away_since is not None
-            or assignment.successor
-            or (assignment.checkpoint_source and not assignment.checkpoint_fetched)
-        )
+        and (assignment.away_since is not None or assignment.successor or assignment.pending_source)
         for assignment in assignments
     ):
         return True

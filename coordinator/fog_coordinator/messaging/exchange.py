@@ -377,7 +377,7 @@ class Exchange:
         known_node = self._core.node_table.get(node)
         if entry is None or known_node is None:
             return None
-        root = entry.job.assignment_of(entry.job.root)
+        root = entry.job.root_assignment
         if root is None or root.node != node or (entry.job.sealed and key_recipient(known_node) is None):
             return None
         return known_node.profile.site, known_node.profile.tier
@@ -491,6 +491,9 @@ class Exchange:
             core.term.on_claim(now, message.node, message.term)
             if message.term < core.term.term_for(message.node):
                 message = replace(message, desired_number=0)
+        kind = topics.ENROL if isinstance(message, EnrolRequest) else topics.CONTROL
+        if not (route.plane == "node" if isinstance(message, Presence) else route.kind == kind):
+            raise _unexpected(message)
         self._dispatch_node_message(now, route, message)
 
     def _outdated_sender(self, route: topics.Route) -> Node | None:
@@ -511,25 +514,27 @@ class Exchange:
     def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         core = self._core
         match message:
-            case Presence() if route.plane == "node":
+            case Presence():
                 core.on_presence(now, message)
-            case Announce() if route.kind == topics.CONTROL:
+            case Announce():
                 core.on_announce(now, message)
-            case Heartbeat() if route.kind == topics.CONTROL:
+            case Heartbeat():
                 core.on_heartbeat(now, message)
-            case HeartbeatDelta() if route.kind == topics.CONTROL and route.sender != COORDINATOR:
+            case HeartbeatDelta() if route.sender != COORDINATOR:
                 core.on_delta(now, route.sender, message)
-            case Goodbye() if route.kind == topics.CONTROL:
+            case Goodbye():
                 core.on_goodbye(now, message)
-            case LogChunk() | StatsAnswer() | ExampleAnswer() if route.kind == topics.CONTROL:
+            case LogChunk() | StatsAnswer() | ExampleAnswer():
                 core.relay.on_answer(now, message)
-            case AlarmReport() if route.kind == topics.CONTROL:
+            case AlarmReport():
                 core.alarms.on_report(now, message)
-            case RecordingAnswer() if route.kind == topics.CONTROL:
+            case RecordingAnswer():
                 core.recording_relay.on_answer(message)
-            case EnrolRequest() if route.kind == topics.ENROL:
+            case EnrolRequest():
                 core.enrolments.on_request(now, route.sender, message)
             case _:
-                raise WireError(
-                    f"the coordinator takes no {type(message).__name__} on this topic", "not_for_coordinator"
-                )
+                raise _unexpected(message)
+
+
+def _unexpected(message: ControlMessage) -> WireError:
+    return WireError(f"the coordinator takes no {type(message).__name__} on this topic", "not_for_coordinator")

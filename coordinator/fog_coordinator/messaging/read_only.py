@@ -84,25 +84,25 @@ class ReadOnlyExchange(Exchange):
     def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         node_table = self._core.node_table
         match message:
-            case Presence() if route.plane == "node":  # the plane is the family of topics
+            case Presence():
                 node_table.on_presence(now, message)
-            case Announce() if route.kind == topics.CONTROL:
+            case Announce():
                 node_table.on_announce(now, message)
-            case Heartbeat() if route.kind == topics.CONTROL:
+            case Heartbeat():
                 if node := node_table.on_heartbeat(now, message):
                     node.workers = {worker.job: worker for worker in message.workers}
                 elif not node_table.is_current_connection(message):
                     self._request_announcement(now, message.node, message.site)
-            case HeartbeatDelta() if route.kind == topics.CONTROL:  # a heartbeat relative to the last full one
+            case HeartbeatDelta():  # a heartbeat relative to the last full one
                 # Empty `data` only says "alive". Changes are not applied here, so the node must report in full.
                 if not node_table.mark_alive(now, route.sender) or message.data:
                     self._request_announcement(now, route.sender, message.site)
-            case AlarmReport() if route.kind == topics.CONTROL:  # without a receipt, the node keeps its episodes
+            case AlarmReport():  # without a receipt, the node keeps its episodes
                 if node := node_table.get(message.node):
                     self._core.alarms.states.on_report(now, node, message)
-            case Goodbye() if route.kind == topics.CONTROL:
+            case Goodbye():
                 pass  # the node's next heartbeat also says that it is leaving
-            case EnrolRequest() if route.kind == topics.ENROL:
+            case EnrolRequest():
                 # A new node asks to join, and is refused. Its later note that it has its certificate needs no answer.
                 if not message.certificate_stored:
                     answer = EnrolAnswer(message.public_key, "cannot_store")

@@ -108,7 +108,7 @@ def move_tasks(
                 log_lines += _drain(job, assignment, node, node_table, busy)
             else:
                 assignment.successor = ""
-        if assignment.checkpoint_source and not assignment.checkpoint_fetched:
+        if assignment.pending_source:
             log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
     return log_lines
 

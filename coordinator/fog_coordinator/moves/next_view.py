@@ -75,9 +75,7 @@ def update_table(
     job.published_ingress = dict(job.ingress)
     restarted_nodes: set[str] = set()
     for assignment in assignments:
-        if assignment.checkpoint_fetched:
-            assignment.checkpoint_source = ""
-            assignment.checkpoint_fetched = False
+        assignment.drop_fetched_source()
         if assignment.incarnation:
             assignment.left_reason = ""
         old_peer, node = old_peers[assignment.task], node_table.get(assignment.node)

@@ -97,7 +97,7 @@ def mark_rollback(models: ModelRegistry, model: str, rollout: Rollout) -> None:
 
 def mark_untested(models: ModelRegistry, job: Job) -> None:
     """Set aside the version that was at the gates when its serving job ended, so that serving again does not skip them."""
-    rollout = job.serving.rollout if job.serving else None
+    rollout = job.rollout
     if job.serving and rollout and rollout.phase == "canary" and rollout.new_version > rollout.old_version:
         models.set_aside(job.serving.model, rollout.new_version, "its rollout has not ended")
 

@@ -54,7 +54,7 @@ def _purpose(job: Job, number: int) -> UsePurpose:
     """Return what the job uses the version for. "way_back" means that it is kept for a rollback."""
     if not job.serves:
         return "input"
-    rollout = job.serving.rollout if job.serving else None
+    rollout = job.rollout
     if rollout is None or number == rollout.stable_version:
         return "deployed"
     return "candidate" if number == rollout.new_version else "way_back"

@@ -138,8 +138,8 @@ def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
     due, reason = check_triggers(now, loop, labels)
     if not due:
         return reason
-    if serving_job.serving.rollout is not None and not serving_job.serving.rollout.settled:
-        return f"waits for the rollout of {file.model}:{serving_job.serving.rollout.new_version}"
+    if serving_job.rollout is not None and not serving_job.rollout.settled:
+        return f"waits for the rollout of {file.model}:{serving_job.rollout.new_version}"
     if same_name_job := live_job_named(core, file.model):
         return f"waits for the end of job {same_name_job.id}, which has the model's name"
     if awaits_first_reports(core, now):
@@ -298,7 +298,7 @@ def _job_line(core: Core, now: float, job: Job) -> str:
 
 def _find_rollout(serving_job: Job, loop: Loop) -> Rollout | None:
     """Return the serving job's rollout if the current cycle started it, and otherwise None."""
-    rollout = serving_job.serving.rollout if serving_job.serving else None
+    rollout = serving_job.rollout
     return rollout if rollout is not None and rollout.request_id == loop.token("gate") else None
 
 

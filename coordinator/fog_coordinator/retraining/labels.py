@@ -55,7 +55,7 @@ class FleetLabels(Struct, frozen=True):
             name for name, monitor in monitors.items() if monitor.drift and monitor.drift.state == "drifting"
         )
         captures = {name: monitor.capture for name, monitor in monitors.items() if monitor.capture}
-        return cls(captures, drifting, example_noun(job.serving.active.export.signature if job.serving else None))
+        return cls(captures, drifting, example_noun(job.serving.signature if job.serving else None))
 
     @property
     def held_out_share(self) -> float:

@@ -112,7 +112,7 @@ class InferenceAccess:
     def nodes_with_old_ingress(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the online nodes, and the offline ones, that may be serving with an earlier ingress table."""
         online, offline = set(), set()
-        for job in (entry.job for entry in self._fleet_state.job_table.placed if entry.job.serves):
+        for job in (job for job in self._fleet_state.job_table.placed_jobs if job.serves):
             # A node that is away may have left the job's table, and still serves what it has stored.
             for node in self._fleet_state.node_table.known({*job.roster, *job.participants()}):
                 if node.revoked:

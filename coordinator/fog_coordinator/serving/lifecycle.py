@@ -98,7 +98,7 @@ def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Jo
             state = QUEUED
             reason = f"{entry.file.model['registry']} is being exported"
         else:
-            placed_jobs = [other.job for other in fleet_state.job_table.placed]
+            placed_jobs = fleet_state.job_table.placed_jobs
             refusal = assign_first_nodes(job, entry.file, entry.method, fleet_state.node_table, placed_jobs)
             fleet = fleet_state.node_table, fleet_state.models
             if refusal and not job.started_at and (misfit := misfit_reason(now, job, entry.file, entry.method, *fleet)):

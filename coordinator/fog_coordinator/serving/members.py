@@ -90,7 +90,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
             for node in nodes
             if not node.awaits_heartbeat and job.id not in fleet_state.desired_state.jobs_to_adopt(node)
         ]
-    jobs = [other.job for other in fleet_state.job_table.placed]
+    jobs = fleet_state.job_table.placed_jobs
     joining = [node for node, reasons in candidates_with_refusals(job, file, entry.method, nodes, jobs) if not reasons]
     if (count := file.nodes.count) is not None:
         replaceable = [node for node in members if _is_replaceable(now, job, node, fleet_state)]

@@ -102,7 +102,7 @@ def _node_refusal(job: Job, node: Node, served: ServedVersion) -> str:
 
 def check_label_gate(serving: ServingJobState) -> None:
     """Raise Refused if the job's nodes cannot compare the accuracy of two versions on labelled requests."""
-    if reason := labelling_problem(serving.active.export.signature):
+    if reason := labelling_problem(serving.signature):
         raise Refused(f"{serving.model}: {reason}")
     if not serving.entries_can_compare:
         raise Refused(

@@ -88,7 +88,7 @@ class RolloutController:
             for job in fleet_state.job_table.jobs:
                 self._correct_memory(now, job)
         for job in fleet_state.job_table.jobs:
-            rollout = job.serving.rollout if job.serving is not None and job.state == RUNNING else None
+            rollout = job.rollout if job.state == RUNNING else None
             if (
                 rollout is None
                 or (rollout.settled and not rollout.lagging)
@@ -241,7 +241,7 @@ class RolloutController:
         """Decide which of these nodes swap in place, if they need two versions. Return those whose record changes."""
         serving, _ = _serving_and_rollout(job)
         fleet_state = self._fleet_state
-        training_jobs = [entry.job for entry in fleet_state.job_table.placed if not entry.job.serves]
+        training_jobs = [job for job in fleet_state.job_table.placed_jobs if not job.serves]
         changed = []
         for node in fleet_state.node_table.known(filter(job.assignment_index.on_node, names)):
             recorded = job.node_memory(node.node)

@@ -50,7 +50,7 @@ def _source_problems(job: Job, node: Node) -> Iterator[str]:
         yield f"has no source {wanted} (it has {present}); add one under `sources` in its agent.yaml, and restart its agent"
         return
     if job.serving is not None:
-        yield from _mismatches(job, node, job.serving.active.export.signature)
+        yield from _mismatches(job, node, job.serving.signature)
     brokers = node.profile.event_brokers or ()
     if (broker := job.event_broker) is not None and broker not in brokers:
         others = f" (only on {format_list(sorted(brokers))})" if brokers else ""

@@ -68,7 +68,7 @@ class TakeoverController:
     def sweep(self, now: float) -> None:
         """Call this only while the coordinator's own link works."""
         fleet_state = self._fleet_state
-        jobs = [entry.job for entry in fleet_state.job_table.placed if entry.job.serving and entry.job.source_names]
+        jobs = fleet_state.job_table.source_jobs
         self._memories = {job.id: self._memories.get(job.id) or _JobMemory() for job in jobs}
         for job in jobs:
             if job.view and not fleet_state.desired_state.may_have_newer_table(job):
@@ -248,7 +248,7 @@ class _Review:
     @property
     def _start_s(self) -> float:
         hold_s = self._job.spec["method"].get("hold_s") or 0.0
-        return float(START_S + hold_s + _window_s(self._serving.active.export.signature))
+        return float(START_S + hold_s + _window_s(self._serving.signature))
 
     def _find_handovers(self, machines: Iterable[SharedMachine]) -> Iterator[str]:
         """A stopping agent waits only briefly."""

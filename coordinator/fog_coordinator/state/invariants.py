@@ -30,8 +30,8 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
     if len(tasks) != len(set(tasks)):
         yield f"a task has two assignments: {sorted(tasks)}"
     assignments_by_task = {assignment.task: assignment for assignment in job.assignments}
-    if job.state in PLACED_STATES and entry.assignments != assignments_by_task:
-        yield f"the index of assignments ({sorted(entry.assignments)}) differs from the table ({sorted(tasks)})"
+    if job.state in PLACED_STATES and job.assignment_index.by_task != assignments_by_task:
+        yield f"the index of assignments ({sorted(job.assignment_index.by_task)}) differs from the table ({sorted(tasks)})"
     # Only a job that serves a model may be without tasks.
     if job.state in PLACED_STATES and not (job.assignments or job.serves):
         yield "the job is placed, and has no assignments"

@@ -155,10 +155,7 @@ class HeartbeatHandler:
         ]
         if len(workers) < len(heartbeat.workers):
             return replace(heartbeat, workers=tuple(workers))
-        has_applied_desired = (
-            node.last_desired_content is not None and node.confirmed_desired_number == node.desired_number
-        )
-        if node.removed_jobs and has_applied_desired:
+        if node.removed_jobs and node.has_confirmed_desired:
             node.removed_jobs = {}
             self._fleet_state.effects.write(node.row())
         return heartbeat
@@ -177,7 +174,7 @@ class HeartbeatHandler:
         self._record_counters(now, entry, node.node, worker)
         if worker.phase == READY:
             record_checkpoints(entry, node.node, None, worker)
-        root = entry.assignments.get(entry.job.root)
+        root = entry.job.root_assignment
         for state in worker.tasks:
             # An instance of a task is one run of it, known by its worker and the view in which it began.
             is_last_root_instance = (
@@ -219,7 +216,7 @@ class HeartbeatHandler:
             return
         if job.serves:
             record_class_counts(now, entry, node)
-        job.max_incarnations[node.node] = max(job.max_incarnations.get(node.node, 0), new.incarnation)
+        job.record_incarnation(node.node, new.incarnation)
         newest_incarnation = 0
         for node_assignment in job.assignment_index.involving(node.node):
             last_node, last_incarnation = node_assignment.last_instance
@@ -248,11 +245,11 @@ class HeartbeatHandler:
         if new.phase == READY:
             record_checkpoints(entry, node.node, old if old and old.phase == READY else None, new)
         for state in new.tasks:
-            assignment = entry.assignments.get(state.task) if state.since_view else None
+            assignment = job.assignment_of(state.task) if state.since_view else None
             instance = node.node, state.since_view, new.incarnation
             if assignment is None or (assignment.node, assignment.live_since_view, assignment.incarnation) != instance:
                 continue
-            if assignment.checkpoint_source and not assignment.checkpoint_fetched:
+            if assignment.pending_source:
                 # The task runs, so the node that supplied its checkpoint may leave.
                 assignment.checkpoint_fetched = True
                 if not state.checkpoint_labels:
@@ -346,8 +343,8 @@ class HeartbeatHandler:
         self._log_node_message(
             now, job, node.node, "{} gave up the job" if worker.given_up else "the worker on {} ended", reason
         )
-        if job.serving and job.serving.rollout:
-            job.serving.rollout.on_worker_crashed(node.node, reason, worker.given_up)
+        if job.rollout:
+            job.rollout.on_worker_crashed(node.node, reason, worker.given_up)
         if node.node == job.spare_node:
             return
         # A job that has begun earlier or that serves a model survives any number of crashes.

@@ -50,13 +50,12 @@ def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
     """Record the op failures that a worker reports for its tasks with data, and return the reasons of the new ones."""
     new_reasons = []
     job = entry.job
-    assignments = entry.assignments
     for state in worker.tasks:
         key = f"{state.task}/{worker.incarnation}"
         if state.op_failure is None:
             job.faults.pop(key, None)
             continue
-        assignment = assignments.get(state.task)
+        assignment = job.assignment_of(state.task)
         if assignment and assignment.slot >= 0 and assignment.node == node:
             if key not in job.faults:
                 new_reasons.append(state.op_failure.reason)

@@ -19,7 +19,7 @@ def step_watches(core: Core, now: float) -> None:
         return
     for watch in list(table.by_model.values()):
         step_watch(core, now, watch)
-    for job in [entry.job for entry in core.job_table.placed if entry.job.source_names]:
+    for job in core.job_table.source_jobs:
         if job.serving is not None and job.state == RUNNING:
             if (running := table.running(job.serving.model)) and running.phase != "serving":
                 continue  # it was restored, and is making a first model to refit

@@ -39,7 +39,7 @@ def parent_version(core: Core, serving: ServingJobState) -> ModelVersion:
     """Return the version that a refit starts from. Raises FogError if there is none."""
     if not is_lost(core, serving):
         return core.models.resolve(f"{serving.model}:{serving.active.version}")
-    features = serving.active.export.signature.features
+    features = serving.signature.features
     versions = [
         each
         for each in core.models.versions(serving.model)
@@ -59,7 +59,7 @@ def problems(core: Core, model: str) -> Iterator[str]:
     if entry is None or (serving := entry.job.serving) is None or core.alarms.watches.running(model):
         return
     try:
-        if entry.job.source_names and serving.active.export.signature.baselines:
+        if entry.job.source_names and serving.signature.baselines:
             parent_version(core, serving)
     except FogError as error:
         yield f"{error}, so it learns nothing; run `fogctl watch {entry.job.source_names[0]} --name {model}`"
@@ -123,7 +123,7 @@ def recovered_job(core: Core, watch: SourceWatch) -> Job | None:
 def served_data_keys(core: Core, watch: SourceWatch) -> dict[str, Any]:
     """Return the keys of `data` with which a first model takes the same inputs as the watch's recovered job."""
     job = recovered_job(core, watch)
-    if not (job and job.serving and (windows := (signature := job.serving.active.export.signature).windows)):
+    if not (job and job.serving and (windows := (signature := job.serving.signature).windows)):
         return {}
     keys = {"length": windows.length, "step": windows.step, "time": windows.time, "group": windows.group}
     period = {"period": windows.period} if windows.resampled else {}

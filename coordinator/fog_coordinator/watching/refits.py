@@ -59,7 +59,7 @@ class Refits:
     def step(self) -> str:
         """Return what is under way, if anything."""
         core, serving = self._core, self._serving
-        baselines = serving.active.export.signature.baselines
+        baselines = serving.signature.baselines
         if not (baselines and baselines.machines):
             for record, _ in list(self._verdicts.waiting(self._model, "stored")):
                 self._verdicts.step(record, PassedOver("unteachable"))
@@ -212,7 +212,7 @@ class Refits:
         ]
 
     def _is_due(self, each: MachinePeriod) -> bool:
-        windows = self._serving.active.export.signature.windows
+        windows = self._serving.signature.windows
         since, ends_at = each.period.since, each.period.until + SAVE_S
         last = max(each.refitted_at, since)
         if last >= ends_at:  # its node has too little of it yet

@@ -178,6 +178,11 @@ class Assignment(Struct):
         return [node for node in (self.node, self.successor, self.checkpoint_source, self.last_instance[0]) if node]
 
     @property
+    def pending_source(self) -> str:
+        """The node whose checkpoint the task has yet to fetch, or ''."""
+        return "" if self.checkpoint_fetched else self.checkpoint_source
+
+    @property
     def is_moving(self) -> bool:
         """Whether the task is not live, or is being handed over to another node."""
         return bool(not self.incarnation or self.successor or self.preferred_node)
@@ -202,6 +207,11 @@ class Assignment(Struct):
         self.incarnation = 0
         self.successor = self.preferred_node = ""
         self.away_since = self.gone_since = None
+
+    def drop_fetched_source(self) -> None:
+        """Once a move is complete, the old node's checkpoint is not needed."""
+        if self.checkpoint_fetched:
+            self.checkpoint_source, self.checkpoint_fetched = "", False
 
     def fetch_anew(self, source: str) -> None:
         """Have the task restart, by forgetting the node on which it last ran, and ask `source` for its checkpoint."""

@@ -64,6 +64,7 @@ from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.jobs.assignments import Assignment, AssignmentIndex
 from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, TrafficMeters
 from fog_coordinator.state.serving.memory import INTERPRETER, NodeMemory, process_need
+from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
@@ -376,6 +377,11 @@ class Job(Struct, dict=True):
         return msgspec.json.decode(self.report_json, type=ModelReport) if self.report_json else None
 
     @property
+    def rollout(self) -> Rollout | None:
+        """The last rollout of a serving job, which may have settled."""
+        return self.serving.rollout if self.serving else None
+
+    @property
     def split_state(self) -> SplitState | None:
         return self.serving.split_state if self.serving else None
 
@@ -573,11 +579,7 @@ class Job(Struct, dict=True):
         return {
             node
             for assignment in self.assignments
-            for node in (
-                assignment.node,
-                assignment.successor,
-                "" if assignment.checkpoint_fetched else assignment.checkpoint_source,
-            )
+            for node in (assignment.node, assignment.successor, assignment.pending_source)
             if node
         }
 
@@ -590,8 +592,7 @@ class Job(Struct, dict=True):
         if self.state not in PLACED_STATES:
             return False
         for assignment in self.assignment_index.involving(node):
-            pending_source = "" if assignment.checkpoint_fetched else assignment.checkpoint_source
-            if node in (assignment.node, assignment.successor, pending_source):
+            if node in (assignment.node, assignment.successor, assignment.pending_source):
                 return True
         return False
 

@@ -205,11 +205,6 @@ class JobEntry:
         )
 
     @property
-    def assignments(self) -> Mapping[str, Assignment]:
-        """The job's assignments by task."""
-        return self.job.assignment_index.by_task
-
-    @property
     def watched_assignments(self) -> Sequence[Assignment]:
         """The assignments that may change even without news from their nodes."""
         return self.job.assignments if self.unsettled_assignments is None else self.unsettled_assignments
@@ -302,6 +297,15 @@ class JobTable:
     def placed(self) -> list[JobEntry]:
         """The entries whose job currently occupies nodes."""
         return [entry for entry in self._entries.values() if entry.job.state in PLACED_STATES]
+
+    @property
+    def placed_jobs(self) -> list[Job]:
+        return [entry.job for entry in self.placed]
+
+    @property
+    def source_jobs(self) -> list[Job]:
+        """The placed jobs that feed sources to a model."""
+        return [job for job in self.placed_jobs if job.serving and job.source_names]
 
     def serving_entries(self, model: str) -> Iterator[JobEntry]:
         """Yield the jobs that serve, or are about to serve, the model of this name. Only adoption can find several."""

@@ -91,7 +91,7 @@ def record_checkpoints(entry: JobEntry, node: str, old: WorkerState | None, new:
 
 def _may_hold_checkpoint(entry: JobEntry, node: str, task: str) -> bool:
     job = entry.job
-    assignment = entry.assignments.get(task)
+    assignment = job.assignment_of(task)
     if assignment is None:
         return False
     last_node, _ = assignment.last_instance

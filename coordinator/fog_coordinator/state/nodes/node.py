@@ -348,6 +348,11 @@ class Node(Struct):
         return has_broken or now < self.late_until or any(each.is_slow for each in link.transfers)
 
     @property
+    def has_confirmed_desired(self) -> bool:
+        """Whether the node has been sent a Desired on this connection, and has confirmed the last one."""
+        return self.last_desired_content is not None and self.confirmed_desired_number == self.desired_number
+
+    @property
     def leaving(self) -> bool:
         return self.drain or self.said_goodbye
 

@@ -11,7 +11,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
-from fog_common.wire.serving.deployment import EarlyExit, Export, Release
+from fog_common.wire.serving.deployment import EarlyExit, Export, Release, Signature
 from fog_common.wire.serving.monitoring import DriftAcceptance
 from fog_common.wire.serving.shared_memory import MemoryNeed
 from fog_common.wire.types import Finite, FleetItems, FleetItemsBy, Items, NonNegativeInt, ShortStr
@@ -81,6 +81,11 @@ class ServingJobState(Struct):
     def all_versions(self) -> tuple[ServedVersion, ...]:
         """The versions that some node may have to load."""
         return (self.active, *self.other_versions.values())
+
+    @property
+    def signature(self) -> Signature:
+        """What the active version takes and gives."""
+        return self.active.export.signature
 
     @property
     def attempt(self) -> int:
