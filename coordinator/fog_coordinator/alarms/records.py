@@ -18,6 +18,7 @@ from fog_common.wire.serving.alarms import Episode, have_same_cause, join_s, mer
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.verdict_state import VerdictState
 from fog_coordinator.alarms.watch_table import MachinePeriod
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 TABLE: Final = "alarms"
@@ -152,9 +153,7 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
             derived["effect_text"] = _REVIEW_TEXT if self.is_in_review else _PROVISIONAL_TEXT
         elif self.kind == "class" and self.verdict == "normal":
             derived["effect_text"] = "a classifier learns from labels, and not from verdicts; see `fogctl docs label`"
-        return Alarm(
-            **{name: derived[name] if name in derived else getattr(self, name) for name in Alarm.__struct_fields__}
-        )
+        return view_of(self, Alarm, **derived)
 
 
 class AlarmRecords:

@@ -17,7 +17,6 @@ from typing import TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.grouping import grouped
 from fog_common.runtime.machine import RoundRecord
@@ -78,6 +77,7 @@ from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.registry.set_aside import set_aside_warnings
 from fog_coordinator.registry.training_nodes import unseen_node_warnings
 from fog_coordinator.serving.sources import unread_source_warnings
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.class_results import class_metrics, detection_metrics
@@ -88,7 +88,7 @@ from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
-from fog_coordinator.state.problem_texts import merge_similar_problems
+from fog_coordinator.state.problem_texts import merge_similar_problems, unknown_name_error
 from fog_coordinator.state.retraining import is_cycle_job
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
 from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
@@ -113,28 +113,22 @@ SHOW_ENDED_FOR_S = 300.0
 def require_job(core: Core, name: str) -> Job:
     """Return the job with this id, or raise ConfigError."""
     if name not in core.job_table:
-        names = sorted(core.job_table.names)
-        problem = config.unknown_name_message(name, names, "job") if names else "there are no jobs yet"
-        raise ConfigError(f"job {name!r}: {problem}")
+        raise unknown_name_error("job", name, core.job_table.names, "there are no jobs yet")
     return core.job_table[name].job
 
 
 def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> JobSummary:
     """Return the job's summary. A serving job's list of nodes is shortened unless `with_all_nodes` is set."""
     serving = serving_info(core, job, now)
-    return JobSummary(
+    return view_of(
+        job,
+        JobSummary,
         job=job.id,
-        name=job.name,
-        method=job.method,
         state=displayed_state(core, job),
         line=status_line(core, now, job) if serving is None else serving_line(job, serving),
         serving=serving if with_all_nodes or serving is None else abridge_serving_info(serving),
         round=current_round(core, job),
-        rounds=job.rounds,
         nodes=len(job.roster),
-        submitted_at=job.submitted_at,
-        started_at=job.started_at,
-        ended_at=job.ended_at,
         paused_s=job.total_paused_s(job.ended_at if job.ended_at is not None else now),
         why=job.reason,
         headline=primary_metric_infos(core.job_table[job.id]),
@@ -203,15 +197,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         metrics=without_breakdowns(job.metrics) if averaged_peers else _latest_metrics(job, records),
         # By route: up and down the aggregation tree, device to device, broadcast, and control messages.
         # `ideal` counts the tensors alone.
-        bytes=SentBytes(
-            up=sent.up,
-            down=sent.down,
-            d2d=sent.d2d,
-            cast=sent.cast,
-            ctl=sent.ctl,
-            total=sent.payload,
-            ideal=job.ideal_bytes(),
-        ),
+        bytes=view_of(sent, SentBytes, total=sent.payload, ideal=job.ideal_bytes()),
         byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
@@ -402,16 +388,10 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
     phase = ""
     if node and worker:  # what a node has reported before it went offline is no longer true
         phase = OFFLINE if node.state == OFFLINE else worker.phase
-    return TaskInfo(
-        task=assignment.task,
-        role=assignment.role,
-        slot=assignment.slot,
-        parent=assignment.parent,
-        node=assignment.node,
-        site=assignment.site,
-        tier=assignment.tier,
+    return view_of(
+        assignment,
+        TaskInfo,
         live=assignment.incarnation > 0 and job.state not in ENDED_STATES,
-        incarnation=assignment.incarnation,
         since=assignment.live_since_view,
         round=state.round if state and state.round else last_round,
         labels=state.checkpoint_labels if state else (),

@@ -31,6 +31,7 @@ from fog_coordinator.registry.registry import MissingExport
 from fog_coordinator.registry.set_aside import set_aside_warnings
 from fog_coordinator.registry.shipped_modules import check_model_name
 from fog_coordinator.registry.version_uses import model_uses
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.effects import CheckModel
 
 MAX_TAGS_PER_VERSION: Final = 16
@@ -42,19 +43,12 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
     versions = core.models.versions(core.models.resolve(name).name) if name else list(core.models)
     uses = model_uses(core.job_table, core.node_table, core.models)  # by reference, the jobs and versions that need it
     rows = (
-        ModelRow(
+        view_of(
+            version,
+            ModelRow,
             model=version.ref,
-            source=version.source,
-            format=version.format,
-            created_at=version.created_at,
-            job=version.job,
-            method=version.method,
-            metrics=version.metrics,
-            tags=version.tags,
             exports=tuple(version.exports),
             uses=uses.get(version.ref, ()),
-            parent=version.parent,
-            is_base=version.is_base,
             set_aside=version.set_aside or UNSET,
         )
         for version in sorted(versions, key=lambda version: (version.name, -version.number))

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from fog_common import config
-from fog_common.errors import ConfigError
 from fog_common.wire.api.datasets import AnnouncedContents
 from fog_common.wire.api.fleet import NodeDetails, NodeList, NodeSummary, WorkerInfo
 from fog_common.wire.api.states import OFFLINE
@@ -20,9 +18,11 @@ from fog_common.wire.text import format_duration
 from fog_coordinator.api.serving_status import provider_info
 from fog_coordinator.core import Core
 from fog_coordinator.placement.disk_space import free_disk_bytes
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.problem_texts import unknown_name_error
 
 
 def node_list(core: Core, now: float) -> NodeList:
@@ -47,23 +47,16 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         _clock_warning(core, node),
         core.refused_senders.problem_of(now, node.node),  # if the coordinator has refused messages from it
     ]
-    return NodeSummary(
+    return view_of(
+        profile,
+        NodeSummary,
         node=node.node,
         state=node.shown_state,
         since=node.since,
-        tier=profile.tier,
-        site=profile.site,
         draining=node.leaving,
         stopped=node.stopped,
         revoked=node.revoked,
         jobs=tuple(job.id for job in core.live_jobs if job.involves(node.node)),
-        cores=profile.cores,
-        memory_bytes=profile.memory_bytes,
-        memory_free_bytes=profile.memory_free_bytes,
-        torch=profile.torch,
-        onnx=profile.onnx,
-        datasets=profile.datasets,
-        version=profile.version,
         labels=node.labels,
         disk_free_bytes=free_disk_bytes(node),
         certificate_ends_at=node.certificate_holder.expires_at if node.certificate_holder else None,
@@ -105,32 +98,25 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         entry = core.job_table.get(worker.job)
         sources, _ = current_sources(entry.job, node) if entry else ([], [])
         workers.append(
-            WorkerInfo(
-                job=worker.job,
+            view_of(
+                worker,
+                WorkerInfo,
                 phase=OFFLINE if node.state == OFFLINE else worker.phase,
-                incarnation=worker.incarnation,
-                view=worker.view,
-                problems=worker.problems,
                 # `since_view` is the version of the placement that put the task here. A worker reports 0 for a task
                 # that it no longer runs but still has checkpoints of, and such a task is left out.
                 tasks=tuple(state.task for state in worker.tasks if state.since_view),
-                gauges=worker.gauges,
-                counters=worker.counters,
                 provider=provider,
                 provider_note=provider_note,
                 sources=tuple(sources),
             )
         )
-    return NodeDetails(
+    return view_of(
+        node,
+        NodeDetails,
         **msgspec.structs.asdict(node_summary(core, now, node)),
         now=now,
-        profile=node.profile,
         workers=tuple(workers),
-        gauges=node.gauges,
-        counters=node.counters,
-        energy_j=node.energy_j,
         ledgers=node.privacy_ledgers,
-        link=node.link,
         memory_reserved_bytes=node.serving_bytes,
         rights=node.record.effective_rights if node.record else None,
     )
@@ -139,9 +125,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
 def require_node(core: Core, name: str) -> Node:
     """Return the node with this name, or raise ConfigError."""
     if (node := core.node_table.get(name)) is None:
-        raise ConfigError(
-            f"node {name!r}: {config.unknown_name_message(name, [node.node for node in core.node_table], 'node')}"
-        )
+        raise unknown_name_error("node", name, core.node_table.by_name)
     return node
 
 

@@ -15,6 +15,7 @@ from fog_coordinator.api import job_status
 from fog_coordinator.api.nodes import clock_skew_s, node_problems
 from fog_coordinator.api.source_values import best_and_worst_source
 from fog_coordinator.core import Core
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import merge_problems
@@ -88,15 +89,13 @@ def ping(core: Core, now: float, user: str) -> Pong:
 
 def _overview_node(live_jobs: set[str], node: Node) -> OverviewNode:
     measurements = node.measurements if node.online else {}
-    return OverviewNode(
-        node=node.node,
+    return view_of(
+        node,
+        OverviewNode,
         state=node.shown_state,
         tier=node.profile.tier,
         site=node.profile.site,
-        since=node.since,
         draining=node.leaving,
-        stopped=node.stopped,
-        revoked=node.revoked,
         jobs=tuple(sorted(node.workers.keys() & live_jobs)) if node.online else (),
         **{name: measurements.get(name) for name in GAUGES},
     )
@@ -116,7 +115,7 @@ def _overview_job(core: Core, now: float, job: Job) -> OverviewJob:
     return OverviewJob(
         **msgspec.structs.asdict(summary),
         recent={name: tuple(metrics.get(name) for metrics in round_metrics) for name in names},
-        bytes=msgspec.convert(job.sent_bytes(), PlaneBytes, from_attributes=True),
+        bytes=view_of(job.sent_bytes(), PlaneBytes),
         energy_j=job.energy(),
         budgets=tuple(usage.to_api() for usage in job_status.budget_usages(core, job, now)),
         sources=best_and_worst_source(core.job_table[job.id]),

@@ -15,6 +15,7 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import MetricInfo
 from fog_coordinator.api.secure_aggregation import METRIC_RULE
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.jobs.history import RoundHistory
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.evaluation.class_counts import TRAIN_PREFIX
@@ -73,10 +74,7 @@ def missing_metric_problems(entry: JobEntry) -> list[str]:
 
 def primary_metric_infos(entry: JobEntry) -> tuple[MetricInfo, ...]:
     """Return the primary metrics in the form that the API sends."""
-    return tuple(
-        MetricInfo(name=metric.name, title=metric.title, unit=metric.unit, better=metric.better, most=metric.most)
-        for metric in primary_metrics_of(entry)
-    )
+    return tuple(view_of(metric, MetricInfo) for metric in primary_metrics_of(entry))
 
 
 def last_metric_value(history: RoundHistory, name: str) -> float | None:

@@ -16,6 +16,7 @@ from msgspec import Struct
 from fog_common.wire.api.jobs import BudgetUse
 from fog_common.wire.api.states import RUNNING
 from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.state.api_views import view_of
 from fog_coordinator.state.counters import WorkerCounters
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
@@ -58,13 +59,7 @@ class BudgetUsage(Struct, frozen=True):
         return f"{self.budget}/{self.node}" if self.node else self.budget
 
     def to_api(self) -> BudgetUse:
-        return BudgetUse(
-            budget=self.budget,
-            used=self.used,
-            limit=self.limit,
-            ratio=None if self.used is None else self.ratio,
-            node=self.node,
-        )
+        return view_of(self, BudgetUse, ratio=None if self.used is None else self.ratio)
 
 
 def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:

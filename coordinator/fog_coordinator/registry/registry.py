@@ -8,7 +8,6 @@ from typing import Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common import config
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
@@ -18,6 +17,7 @@ from fog_common.wire.serving.deployment import Export, Precision
 from fog_coordinator.registry.export_queue import CheckQueue
 from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, StoredRows
+from fog_coordinator.state.problem_texts import unknown_name_error
 from fog_learning.job.export_job import check_precision
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models import MODELS, needs_torch_to_export
@@ -128,11 +128,8 @@ class ModelRegistry:
                 "trained models have their job's name (`fogctl model list`)"
             )
         if not versions:
-            names = sorted({version.name for version in self})
             empty_message = "the registry is empty; a finished job or `fogctl model push` adds a version"
-            raise ConfigError(
-                f"model {name!r}: {config.unknown_name_message(name, names, 'model') if names else empty_message}"
-            )
+            raise unknown_name_error("model", name, {version.name for version in self}, empty_message)
         if selector == LATEST and (current := self.current(name)):
             return current
         for version in reversed(versions):

@@ -22,6 +22,7 @@ from fog_coordinator.registry.projects import check_files
 from fog_coordinator.retraining.controller import end_cycle, serving_job_of, step_loop
 from fog_coordinator.retraining.labels import FleetLabels, labels_for_next_cycle
 from fog_coordinator.serving.rollout_candidate import check_label_gate
+from fog_coordinator.state.problem_texts import unknown_name_error
 from fog_coordinator.state.retraining import Loop
 from fog_learning.features.retraining import check_can_train_on_captured
 from fog_learning.job.sections import job_spec
@@ -85,11 +86,7 @@ def read_loops(core: Core, now: float, model: str) -> LoopList:
 def _require_loop(core: Core, model: str) -> Loop:
     loops = core.loops.by_model
     if model not in loops:
-        if loops:
-            hint = config.unknown_name_message(model, sorted(loops), "loop")
-        else:
-            hint = "there is none; see `fogctl docs loop`"
-        raise ConfigError(f"loop {model!r}: {hint}")
+        raise unknown_name_error("loop", model, loops, "there is none; see `fogctl docs loop`")
     return loops[model]
 
 

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Final
 
+from fog_common import config
+from fog_common.errors import ConfigError
 from fog_common.grouping import grouped
 from fog_common.wire.text import format_list, mask_paths_and_numbers
 
@@ -30,6 +32,13 @@ def truncate_text(text: str) -> str:
 def group_by_value(values: Mapping[str, Hashable]) -> list[list[str]]:
     """Group the nodes that have the same value. The group of the first node comes first."""
     return list(grouped((value, name) for name, value in values.items()).values())
+
+
+def unknown_name_error(noun: str, name: str, known: Iterable[str], if_none: str = "") -> ConfigError:
+    """Return the error for a name that is not among the known ones. `if_none` is the hint when none is known."""
+    names = sorted(known)
+    hint = if_none if if_none and not names else config.unknown_name_message(name, names, noun)
+    return ConfigError(f"{noun} {name!r}: {hint}")
 
 
 def merge_problems(problems: Iterable[tuple[str, str]]) -> list[str]:

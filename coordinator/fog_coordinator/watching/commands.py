@@ -7,7 +7,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.alarms import DEFAULT_LEARNING_S, WatchList, WatchStatus
 from fog_common.wire.api.requests import StartWatch
@@ -19,6 +18,7 @@ from fog_coordinator.api.plans import MAX_SPEC_BYTES
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_coordinator.serving.sources import check_source_names
+from fog_coordinator.state.problem_texts import unknown_name_error
 from fog_coordinator.watching.controller import step_watch, stop
 from fog_coordinator.watching.first_model import source_traits
 from fog_coordinator.watching.status import watch_status
@@ -84,8 +84,7 @@ def _named(core: Core, name: str) -> list[SourceWatch]:
     watches = core.alarms.watches.by_model
     if found := [watches[name]] if name in watches else [each for each in watches.values() if each.source == name]:
         return found
-    hint = config.unknown_name_message(name, sorted(watches), "watch") if watches else "there is none"
-    raise ConfigError(f"watch {name!r}: {hint}")
+    raise unknown_name_error("watch", name, watches, "there is none")
 
 
 def _check(core: Core, watch: SourceWatch) -> None:
