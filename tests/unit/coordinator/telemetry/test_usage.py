@@ -13,6 +13,7 @@ from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.usage import Usage, UsageSnapshot
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.state.jobs.usage import MAX_EXTRA_SPANS, RoundUsage
 
 STEPS = st.lists(
@@ -43,7 +44,7 @@ def counted(states: list[WorkerState]) -> Counter[tuple[int, int]]:
         journal |= {row.key[1]: row.body for row in usage.take_changed_rows()}
         usage = RoundUsage("j")
         for page in sorted(journal):
-            usage.load(page, journal[page])
+            usage.load(page, DECODERS["usage"](journal[page]))
     return Counter({(span.first, span.last): span.sent_bytes for span in usage})
 
 
