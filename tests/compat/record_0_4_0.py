@@ -246,7 +246,8 @@ def write_frozen_front(folder):
 def registry_of(folder):
     """Return the versions by `NAME:N`, and the files, of a coordinator's folder."""
     with contextlib.closing(Journal.in_folder(folder)) as journal:
-        versions = [record.version for _, _, record, _ in load_records(journal.load())]
+        tables = {name: dict(rows) for name, rows in journal.load().items()}
+        versions = [record.version for _, _, record, _ in load_records(tables)]
     return {each.ref: each for each in versions if each and each.exports}, FolderFileStore.in_state_dir(folder)
 
 
