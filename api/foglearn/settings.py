@@ -11,7 +11,6 @@ import os
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -23,11 +22,12 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id, validate_id
 from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_text
+from fog_common.wire.types import StrictStruct
 
 RESTRICTING_KEYS: Final = ("identity",)
 
 
-class Settings(Struct, frozen=True, forbid_unknown_fields=True):
+class Settings(StrictStruct):
     """The file `fogctl.yaml`."""
 
     fleet: Id = "main"

@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.config import load
+from fog_common.wire.types import StrictStruct
 
 FaultKind = Literal[
     "kill_worker",  # kill -9 of the node's workers
@@ -66,7 +67,7 @@ KEEPALIVE_S: Final = 22.0
 """Silence after which a broker drops a connection: one and a half keepalives (15 s)."""
 
 
-class Fault(Struct, frozen=True, forbid_unknown_fields=True):
+class Fault(StrictStruct):
     """One fault."""
 
     at: Annotated[float, Meta(ge=0)]
@@ -86,7 +87,7 @@ class Fault(Struct, frozen=True, forbid_unknown_fields=True):
     """How many seconds the fault lasts."""
 
 
-class Schedule(Struct, frozen=True, forbid_unknown_fields=True):
+class Schedule(StrictStruct):
     """The content of a fault file."""
 
     faults: list[Fault] = []

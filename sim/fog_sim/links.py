@@ -14,18 +14,18 @@ import math
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.config import load
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, resolve_radio
 from fog_common.errors import ConfigError
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.types import RatioBelowOne
+from fog_common.wire.types import RatioBelowOne, StrictStruct
 from fog_learning.job.sections import NonNegative, Positive
 
 
-class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LinkModel(StrictStruct, kw_only=True):
     """Link between a node and its broker, full duplex."""
 
     up_bytes_s: Positive
@@ -66,7 +66,7 @@ Interference = Annotated[float, Meta(ge=0, le=1)]
 """Watts from other cells on a resource block."""
 
 
-class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SchedulerModel(StrictStruct, kw_only=True):
     """In each round, the base station chooses the nodes that send an update, and gives each one resource block."""
 
     by: BlockRule = "joint"
@@ -102,7 +102,7 @@ class SchedulerModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.interference_w or tuple(mean_w * (2 * block + 1) / self.blocks for block in range(self.blocks))
 
 
-class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AirModel(StrictStruct, kw_only=True):
     """The nodes send their updates at once, as analog values that add up on the way."""
 
     cutoff: Annotated[float, Meta(ge=0, le=1e6)] = 0.1
@@ -111,7 +111,7 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """
 
 
-class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CellModel(StrictStruct, kw_only=True):
     """An LTE cell: nodes in a disc around a base station with the broker. `fogctl docs wireless` has the formula."""
 
     radius_m: Annotated[float, Meta(gt=0, le=100_000)] = 500.0
@@ -194,7 +194,7 @@ def dbm_to_watts(dbm: float) -> float:
     return float(10 ** (dbm / 10 - 3))
 
 
-class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NodeModel(StrictStruct, kw_only=True):
     """Speed and energy of a simulated node."""
 
     flops: Positive = 4e9
@@ -217,7 +217,7 @@ class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The seconds that each op takes, in addition to the time for its FLOPs."""
 
 
-class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MobilityModel(StrictStruct, kw_only=True):
     """Direct links that follow the nodes' positions."""
 
     range_m: Annotated[float, Meta(gt=0, le=1e7)]
@@ -232,7 +232,7 @@ class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """
 
 
-class TierModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TierModel(StrictStruct, kw_only=True):
     """Models of the nodes of one tier, which replace those of the fleet."""
 
     link: LinkModel | None = None
@@ -243,7 +243,7 @@ class TierModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Replaces the top-level `node` for this tier."""
 
 
-class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Fleet(StrictStruct, kw_only=True):
     """The content of a `--links` file."""
 
     link: LinkModel | None = None

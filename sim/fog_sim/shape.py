@@ -21,6 +21,7 @@ from msgspec import Meta, Struct
 from fog_common.config import load
 from fog_common.errors import ConfigError
 from fog_common.ids import TIERS, Id
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.sections import MAX_NODES, JobFile, Layer
 
 PositiveCount = Annotated[int, Meta(ge=1, le=100_000)]
@@ -36,7 +37,7 @@ class NodeSpec(Struct, frozen=True):
     site: str
 
 
-class Group(Struct, frozen=True, forbid_unknown_fields=True):
+class Group(StrictStruct):
     """Nodes of one tier, with the same number at every site."""
 
     tier: Literal["thing", "edge", "fog", "cloud"]
@@ -47,7 +48,7 @@ class Group(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of the group's nodes at each site."""
 
 
-class Shape(Struct, frozen=True, forbid_unknown_fields=True):
+class Shape(StrictStruct):
     """The content of a `--topology` file."""
 
     groups: list[Group]

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, Literal, TypeVar
 
-from msgspec import Meta, MsgspecError
+from msgspec import Meta, MsgspecError, Struct, field
 from msgspec.msgpack import Decoder
 
+from fog_common.compat.backports import dataclass_transform
 from fog_common.errors import WireError
 
 T = TypeVar("T")
@@ -102,6 +103,11 @@ FleetCounters = FleetItemsBy[Text, Annotated[float, Meta(ge=0, le=1e300)]]
 """Sums over many processes, by name."""
 Builtins = ItemsBy[str, Any]
 """A section of a file, decoded into built-in types. `fog_common.config` validates its contents."""
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))  # tells type checkers that subclasses are frozen
+class StrictStruct(Struct, frozen=True, forbid_unknown_fields=True):
+    """A frozen struct that refuses unknown keys, so that a misspelt one in a user's file or request is not ignored."""
 
 
 def decode_checked(decoder: Decoder[T], content: bytes | bytearray | memoryview, subject: str) -> T:

@@ -11,13 +11,14 @@ from contextlib import contextmanager
 from typing import Annotated, Final
 from weakref import WeakKeyDictionary
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.errors import ConfigError, Unreachable
 from fog_common.ids import Id
 from fog_common.wire.api.requests import ListMachines, MachineName, ReadAlarm
 from fog_common.wire.data.evidence import HISTORY_S, Evidence
 from fog_common.wire.data.examples import MAX_EXAMPLES, MAX_LABELS, ExampleLabel
+from fog_common.wire.types import StrictStruct
 from fogctl.web.gateway import MAX_CONNECTIONS, Gateway
 from fogctl.web.workflows import OperationContext
 from foglearn.client import Client
@@ -31,7 +32,7 @@ _labellers = WeakKeyDictionary[Gateway, Labeller]()
 ExampleKey = Annotated[str, Meta(max_length=40, pattern=r"^[ -~]*\Z")]
 
 
-class ExampleChoice(Struct, frozen=True, forbid_unknown_fields=True):
+class ExampleChoice(StrictStruct):
     model: Id
     count: Annotated[int, Meta(ge=0, le=MAX_EXAMPLES)] = MAX_EXAMPLES
     """About how many examples to fetch. With 0, no node is asked, and the result has only the counts."""
@@ -43,17 +44,17 @@ class ExampleChoice(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask only these nodes, such as those that were `waiting`."""
 
 
-class NewLabels(Struct, frozen=True, forbid_unknown_fields=True):
+class NewLabels(StrictStruct):
     model: Id
     node: Id
     labels: Annotated[tuple[ExampleLabel, ...], Meta(min_length=1, max_length=MAX_LABELS)]
 
 
-class ServedModel(Struct, frozen=True, forbid_unknown_fields=True):
+class ServedModel(StrictStruct):
     model: Id
 
 
-class MachineSpan(Struct, frozen=True, forbid_unknown_fields=True):
+class MachineSpan(StrictStruct):
     machine: MachineName
     span_s: Annotated[float, Meta(ge=60, le=HISTORY_S)] = HISTORY_S
     job: str = ""

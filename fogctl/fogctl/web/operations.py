@@ -15,6 +15,7 @@ from typing import Any, Final, get_type_hints
 from msgspec import Struct
 
 from fog_common.wire.api import requests
+from fog_common.wire.types import StrictStruct
 from fogctl.web import labelling, training, watching, workflows
 from fogctl.web.workflows import NoArguments, OperationContext
 
@@ -55,7 +56,7 @@ class About(Struct, frozen=True):
     """It takes labels even without `write`."""
 
 
-class Login(Struct, frozen=True, forbid_unknown_fields=True):
+class Login(StrictStruct):
     code: str
 
 

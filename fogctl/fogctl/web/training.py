@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import Struct
-
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobSubmitted
+from fog_common.wire.types import StrictStruct
 from fogctl.web.workflows import OperationContext, submit_spec
 from foglearn.jobfile import checked_spec
 from foglearn.training import ChosenJob, Task, choose_job, require_packages
 
 
-class TrainingChoice(Struct, frozen=True, forbid_unknown_fields=True):
+class TrainingChoice(StrictStruct):
     dataset: str
     """The name of a data set of the fleet. It is never taken for a path."""
     label: str = ""
@@ -26,7 +25,7 @@ class TrainingChoice(Struct, frozen=True, forbid_unknown_fields=True):
     """Train only on these nodes; by default on all that have the data set."""
 
 
-class TrainingOrder(TrainingChoice, frozen=True, forbid_unknown_fields=True):
+class TrainingOrder(TrainingChoice):
     token: str = ""
     """An idempotency key: a second request with the same token submits no second job."""
 

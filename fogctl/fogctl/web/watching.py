@@ -10,6 +10,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.alarms import AlarmList, WatchStatus
 from fog_common.wire.api.requests import CloseAlarms, LearningTime, ReopenAlarms
 from fog_common.wire.serving.alarms import HoldTime
+from fog_common.wire.types import StrictStruct
 from fogctl.selection import parse_node_selector
 from fogctl.web.workflows import PREPARING_BASE, NoArguments, OperationContext
 from foglearn.alarms import with_signatures
@@ -17,7 +18,7 @@ from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.watching import node_profiles, watch_request
 
 
-class WatchSource(Struct, frozen=True, forbid_unknown_fields=True):
+class WatchSource(StrictStruct):
     source: str
     name: str = ""
     """That of the model. By default it is the source's."""

@@ -29,7 +29,7 @@ from fog_common.wire.api.requests import FetchResult, OpenFile, StartRollout
 from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision, StoredFile
-from fog_common.wire.types import Hash
+from fog_common.wire.types import Hash, StrictStruct
 from fog_learning.job.detector import DEFAULT_SOURCE
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.validation.job_reader import job_from_document, stated_spec
@@ -67,7 +67,7 @@ class OperationContext:
         return self.folder / ".upload"
 
 
-class JobText(Struct, frozen=True, forbid_unknown_fields=True):
+class JobText(StrictStruct):
     text: str
     """The job file, as YAML."""
     token: str = ""
@@ -87,7 +87,7 @@ class JobCheck(Struct, frozen=True, kw_only=True):
     """Why a correct file has no plan on the present fleet."""
 
 
-class AllData(Struct, frozen=True, forbid_unknown_fields=True):
+class AllData(StrictStruct):
     """The arguments of `data.list`, which has none."""
 
 
@@ -189,7 +189,7 @@ def _reject_local_references(document: config.Document, job: dict[str, Any]) -> 
         )
 
 
-class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
+class ServeModel(StrictStruct):
     model: str
     on: tuple[str, ...] = ()
     """Selects the nodes that serve, like the option --on. Examples are `tier=edge` and `label.line=3`."""
@@ -229,7 +229,7 @@ def roll_out(context: OperationContext, arguments: StartRollout) -> RolloutStatu
         return exporting.roll_out(client, arguments, timeout_s=EXPORT_TIMEOUT_S)
 
 
-class BeginLoop(Struct, frozen=True, forbid_unknown_fields=True):
+class BeginLoop(StrictStruct):
     model: Id
     """The name of the served model."""
 
@@ -240,7 +240,7 @@ def begin_loop(context: OperationContext, arguments: BeginLoop) -> LoopStatus:
         return loops.start_loop_of(client, arguments.model, log=lambda text: None)
 
 
-class Samples(Struct, frozen=True, forbid_unknown_fields=True):
+class Samples(StrictStruct):
     model: str
     name: Annotated[str, Meta(min_length=1, max_length=255)]
     """The file's name, whose suffix gives its format."""
@@ -269,7 +269,7 @@ def infer(context: OperationContext, arguments: Samples) -> dict[str, Any]:
     return predictions | {"notes": [note.replace(folder, "") for note in predictions["notes"]]}
 
 
-class NoArguments(Struct, frozen=True, forbid_unknown_fields=True):
+class NoArguments(StrictStruct):
     pass
 
 
@@ -279,7 +279,7 @@ def store_file(context: OperationContext, arguments: NoArguments) -> StoredFile:
         return files.upload(client, context.upload_path)
 
 
-class FileDigest(Struct, frozen=True, forbid_unknown_fields=True):
+class FileDigest(StrictStruct):
     digest: Hash
 
 

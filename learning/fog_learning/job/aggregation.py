@@ -10,7 +10,9 @@ from __future__ import annotations
 from math import ceil
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
@@ -20,7 +22,7 @@ DEFAULT_BYZANTINE_SHARE: Final = 0.2
 """The share of a round's updates that may be hostile, unless the job sets `byzantine`."""
 
 
-class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
+class Aggregation(StrictStruct):
     rule: Rule = "mean"
     """`mean` averages the updates, weighted by their numbers of examples, so a single hostile update can move the model
     anywhere. `clipped` first limits each update to the L2 norm `clip`. `median` takes the median of each value, and

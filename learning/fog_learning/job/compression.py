@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from fog_common.wire.control.task_progress import CodecChanges
-from fog_common.wire.types import PositiveRatio
+from fog_common.wire.types import PositiveRatio, StrictStruct
 from fog_learning.job.compression_scheme import Scheme
 
 PARAMETERISED_CODECS: Final = ("quantize", "topk", "ternary", "tcs", "lowrank")
 
 
-class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class CodecChoice(StrictStruct, omit_defaults=True):
     """One codec with its parameter, e.g. {ternary: 0.01}."""
 
     quantize: Literal[8, 4, 2, 1] | None = None
@@ -51,7 +51,7 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         return Scheme(codec, float(getattr(self, codec)), self.rounding == "stochastic")
 
 
-class Compression(Struct, frozen=True, forbid_unknown_fields=True):
+class Compression(StrictStruct):
     up: Literal["none", "float16", "sign", "auto"] | CodecChoice = "none"
     """The codec for updates. `none` sends them uncompressed, and `float16` in half precision. `sign` sends one bit for
     each value, and moves each weight by majority vote (signSGD). `auto` chooses a codec for each node to suit its link.

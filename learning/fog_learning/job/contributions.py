@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 ContributionRule = Literal["shapley", "leave_one_out"]
 
 
-class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
+class Contributions(StrictStruct):
     by: ContributionRule = "shapley"
     """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the
     round's gain. If the nodes' data differ, it can reward a node that does not train. `leave_one_out` is what the

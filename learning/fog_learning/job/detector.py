@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.model_traits import DETECTOR
 from fog_learning.job.pretrained import PinnedBase
 
@@ -20,7 +21,7 @@ TRAIN_DEFAULTS: Final = {"rounds": 15, "batch_size": 2, "lr": 0.005, "local_epoc
 """The keys of the section `train` that a detector reads, and what they are if the job leaves them out."""
 
 
-class DetectorParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class DetectorParameters(StrictStruct):
     source: Annotated[str, Meta(min_length=1, max_length=255)] = DEFAULT_SOURCE
     """The pretrained model that computes the features of the photos. It is written as for the model `pretrained`, and
     the nodes run it with ONNX Runtime.

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 
-class Drift(Struct, frozen=True, forbid_unknown_fields=True):
+class Drift(StrictStruct):
     enabled: bool = True
     """Whether the nodes measure drift."""
     every_s: Annotated[float, Meta(ge=0, le=86_400)] = 1.0

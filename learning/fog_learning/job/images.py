@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.wire.data.media import FitMode, ImageSide, PixelBits
+from fog_common.wire.types import StrictStruct
 
 
-class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class ImageSection(StrictStruct, omit_defaults=True):
     # Not a fixed-length tuple: msgspec 0.22 corrupts memory with the union of one and a bounded number.
     size: ImageSide | Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)] | None = None
     """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, the

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, field
 from msgspec.structs import force_setattr
 
 from fog_common.config.validation import Conversion
 from fog_common.wire.api import models
 from fog_common.wire.files.projects import ShippedProject
 from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.metric_names import normalise_metric_name
 
 Reference = Annotated[
@@ -33,7 +34,7 @@ MAX_METRICS: Final = 20
 MAX_WEIGHT_FILES: Final = 16
 
 
-class Metric(Struct, frozen=True, forbid_unknown_fields=True):
+class Metric(StrictStruct):
     goal: Goal
     """`max` if higher values are better, or `min` if lower values are better."""
     formula: str = ""
@@ -42,7 +43,7 @@ class Metric(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class LearnerSection(StrictStruct, omit_defaults=True):
     factory: Reference = field(default="", name="import")
     """Your Learner, as `"module:Name"`. It is a subclass of `foglearn.Learner`, or a function that returns one, and is
     called with the context (facts about the node and the job) and `arguments`.

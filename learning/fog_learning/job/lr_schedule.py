@@ -5,12 +5,14 @@ from __future__ import annotations
 from math import cos, pi
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 ScheduleKind = Literal["constant", "cosine", "step"]
 
 
-class Schedule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Schedule(StrictStruct, omit_defaults=True):
     """Lengths are in rounds, so that nodes with different numbers of steps follow the same curve."""
 
     kind: ScheduleKind = "constant"

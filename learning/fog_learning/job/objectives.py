@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.node_profile import NodeProfile
 
 Price = Annotated[float, Meta(ge=0)]
@@ -18,7 +19,7 @@ TIE_BREAK_PER_S: Final = 1e-9
 """A tiny price per second, so that the faster of two otherwise equal placements wins."""
 
 
-class Prices(Struct, frozen=True, forbid_unknown_fields=True):
+class Prices(StrictStruct):
     """The section `placement.weights`, for the objective `weighted`: what a second, a joule and a megabyte of a
     training step cost.
     """

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.wire.types import PositiveRatio
+from fog_common.wire.types import PositiveRatio, StrictStruct
 
 EXPLORE_EVERY: Final = 5
 """Once in this many rounds, the rule `fast` chooses the slots that have waited longest instead."""
@@ -62,7 +62,7 @@ def random_draw(seed: int, round_number: int, slot: int) -> float:
     return int.from_bytes(digest, "big") / 2**64
 
 
-class Participation(Struct, frozen=True, forbid_unknown_fields=True):
+class Participation(StrictStruct):
     fraction: PositiveRatio | None = None
     """The fraction of the live nodes with data that train in a round, rounded up. In asynchronous rounds, that train at
     a time.

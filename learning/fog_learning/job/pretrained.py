@@ -16,6 +16,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput, TokenCount
 from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.model_traits import PRETRAINED, traits_of
 
 MAX_PATCHES_PER_SIDE: Final = 64
@@ -73,7 +74,7 @@ def pinned_or_refuse(source: str, base: PinnedBase | None) -> PinnedBase:
     return base
 
 
-class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
+class Pretrained(StrictStruct):
     source: Annotated[str, Meta(min_length=1, max_length=255)]
     """The model to start from: a name on the Hugging Face Hub such as `facebook/dinov2-small`, a folder that
     `save_pretrained` wrote, relative to the job file, or `NAME:N` of a base that is in the registry already.

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import force_setattr
 
 from fog_common.privacy.budget import DEFAULT_DELTA, Delta, Epsilon
 from fog_common.wire.data.consent import SharingScope
+from fog_common.wire.types import StrictStruct
 
 MIN_GROUP_SIZE: Final = 3
 """The fewest nodes in a secure sum. With only two, each could subtract its own update and learn the other's."""
@@ -21,7 +22,7 @@ MAX_MASKED_BUFFER: Final = 2.0**34
 """The largest change of a tensor that is not trained, such as a Strategy's sums, that fits under a mask."""
 
 
-class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
+class SecureAggregation(StrictStruct):
     bound: Annotated[float, Meta(ge=1e-6, le=1e9)] = 16.0
     """The largest change of one weight in one round on one node. Larger changes are cut to it, counted as
     `train_cut_values` in the history, and reported among the job's problems. Updates are rounded to steps of `bound` /
@@ -29,7 +30,7 @@ class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
+class DifferentialPrivacy(StrictStruct):
     epsilon: Epsilon
     """The privacy loss ε that the whole job may cause on each node. A smaller value protects better and needs more
     noise.
@@ -49,7 +50,7 @@ class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
+class Privacy(StrictStruct):
     """What the job may reveal of the nodes' data."""
 
     share_samples: SharingScope = False

@@ -8,18 +8,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 
 from fog_common import config
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelReference, split_reference
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.serving.deployment import Precision, StoredFile
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.sections import JobFile
 
 
-class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
+class RegisteredModel(StrictStruct):
     registry: ModelReference
     """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest that is not set aside. The version is
     fixed when the job is submitted.

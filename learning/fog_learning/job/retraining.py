@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.serving.deployment import StoredFile
-from fog_common.wire.types import RatioBelowOne
+from fog_common.wire.types import RatioBelowOne, StrictStruct
 
 
-class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
+class Retrain(StrictStruct):
     model: ModelReference
     """The version to start from, by number (`NAME:N`) or by tag (`NAME:TAG`). The job keeps its input scaling, columns
     and classes. A classifier that is trained with the method `fedavg`, `fog` or `gossip` also gets the labelled

@@ -16,12 +16,12 @@ from math import ceil
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec import UNSET, Meta, UnsetType, field
 from msgspec.structs import force_setattr, replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.types import MAX_ITEMS, PositiveRatio, RatioBelowOne, WaitSeconds
+from fog_common.wire.types import MAX_ITEMS, PositiveRatio, RatioBelowOne, StrictStruct, WaitSeconds
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
 from fog_learning.job.contributions import ContributionRule, Contributions
@@ -41,7 +41,7 @@ from fog_learning.job.views import FULL_VIEW, Transform, View
 from fog_learning.job.windows import Windows
 
 
-class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
+class Asynchrony(StrictStruct):
     mode: Literal["async"]
     """Set this to `async`, which is the only mode."""
     buffer: Annotated[int, Meta(ge=1, le=MAX_ITEMS)]
@@ -59,7 +59,7 @@ class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
+class Adaptation(StrictStruct):
     steps: Annotated[tuple[Annotated[int, Meta(ge=0, le=10_000)], ...], Meta(min_length=1, max_length=8)] = (
         0,
         1,
@@ -83,7 +83,7 @@ class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(f"steps: expected ascending numbers, e.g. [0, 1, 5, 20], got {list(self.steps)}")
 
 
-class PersonalisedModelsSection(Struct, frozen=True, forbid_unknown_fields=True):
+class PersonalisedModelsSection(StrictStruct):
     to: Literal["result", "nodes", "nowhere"] | None = None
     """Where the models go. `result` sends them to the coordinator as part of the job's result. `nodes` keeps each on
     its node, as `models/JOB.safetensors` in the agent's state folder. `nowhere` discards them. If it is left out, it is
@@ -97,7 +97,7 @@ class PersonalisedModelsSection(Struct, frozen=True, forbid_unknown_fields=True)
     """
 
 
-class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
+class Arrivals(StrictStruct):
     """Makes each node's training examples arrive over time, in a seeded random order or as its files grow."""
 
     intervals: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
@@ -120,7 +120,7 @@ class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
             )
 
 
-class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
+class SharedData(StrictStruct):
     """Each node shares a part of its rows for all others to train on (Zhao et al. 2018)."""
 
     part: PositiveRatio = 0.05
@@ -135,7 +135,7 @@ class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
     """The largest total size of the shared examples, in MB. If necessary, each node shares fewer."""
 
 
-class PublicData(Struct, frozen=True, forbid_unknown_fields=True):
+class PublicData(StrictStruct):
     """The same rows on every node with data. No job sends them, and their labels are not used."""
 
     rows: Annotated[int, Meta(ge=1)]
@@ -160,7 +160,7 @@ ClassMetric = Annotated[
 MAX_NODES: Final = 10_000
 
 
-class Partition(Struct, frozen=True, forbid_unknown_fields=True):
+class Partition(StrictStruct):
     """How the training set is divided between the slots. The job's seed determines the result."""
 
     kind: Literal["iid", "dirichlet", "shards", "labels"] = "iid"
@@ -176,7 +176,7 @@ class Partition(Struct, frozen=True, forbid_unknown_fields=True):
     """For `labels`, the number of different labels that each slot gets. That kind requires it."""
 
 
-class FixedScale(Struct, frozen=True, forbid_unknown_fields=True):
+class FixedScale(StrictStruct):
     """Scaling by given numbers: a model's input is (stored value - shift) / divide."""
 
     shift: list[float]
@@ -188,7 +188,7 @@ class FixedScale(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Data(Struct, frozen=True, forbid_unknown_fields=True):
+class Data(StrictStruct):
     name: Id = "digits"
     """The data set: a built-in one such as `digits`, or a name that the agents know from `datasets` in their
     configuration or from a folder in `$FOGLEARN_DATA`.
@@ -305,7 +305,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
         return self if view.data is None else replace(self, name=view.data, features=[])
 
 
-class Train(Struct, frozen=True, forbid_unknown_fields=True):
+class Train(StrictStruct):
     rounds: Count = 30
     """The number of rounds."""
     batch_size: Count = 32
@@ -382,7 +382,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
         return max(1, ceil(round(self.local_epochs * steps_per_epoch, 9)))
 
 
-class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeSelector(StrictStruct):
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
     """Selects only nodes in these tiers. If you write `select` without `tier`, nodes of every tier match. It is ignored
     if `names` is set.
@@ -404,7 +404,7 @@ class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
+class Nodes(StrictStruct):
     """The nodes that hold the job's data. They are chosen when the job is submitted: all matching nodes, or `count` of
     them, in which case the job waits for that many.
     """
@@ -421,7 +421,7 @@ class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
+class Stragglers(StrictStruct):
     """Conditions under which a round closes, and the treatment of later updates."""
 
     quorum: PositiveRatio = 1.0
@@ -456,7 +456,7 @@ class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
         return self.late_rounds if self.late == "accept" else 0
 
 
-class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
+class Evaluation(StrictStruct):
     """Evaluation of the model: by one task (central), by each node with data (federated), or none."""
 
     where: Literal["central", "federated", "none"] = "central"
@@ -520,7 +520,7 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
         return self.where != "none" and (round_number % self.every == 0 or round_number >= rounds)
 
 
-class Layer(Struct, frozen=True, forbid_unknown_fields=True):
+class Layer(StrictStruct):
     """One layer of inner nodes, each of which heads a cluster of the next lower layer; clusters hold nodes of one site
     if possible.
     """
@@ -535,7 +535,7 @@ class Layer(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Topology(Struct, frozen=True, forbid_unknown_fields=True):
+class Topology(StrictStruct):
     """The aggregation tree of a hierarchical method (`fog`). Without this section it follows from the tiers and sites
     of the nodes.
     """
@@ -550,7 +550,7 @@ class Topology(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Resources(Struct, frozen=True, forbid_unknown_fields=True):
+class Resources(StrictStruct):
     """Resources of each worker of the job."""
 
     memory_mb: Count | None = None
@@ -565,7 +565,7 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
         return self.chosen_threads or 1
 
 
-class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
+class Checkpointing(StrictStruct):
     """How often the job's root and its replica holder write the model to their disks."""
 
     every_s: Annotated[float, Meta(ge=0, le=7 * 86_400)] = 0.0
@@ -575,7 +575,7 @@ class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class NodeConstraints(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeConstraints(StrictStruct):
     """The conditions that a node must all meet to run a task, even when the task is moved after a failure."""
 
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
@@ -597,14 +597,14 @@ class NodeConstraints(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class GroupSelector(NodeConstraints, frozen=True, forbid_unknown_fields=True):
+class GroupSelector(NodeConstraints):
     """Nodes with data that fulfil all conditions."""
 
     slots: list[Annotated[int, Meta(ge=0, lt=MAX_NODES)]] = []
     """Allows only the nodes in these slots, counted from 0. This is useful with `fogctl sim` and `fogctl demo`."""
 
 
-class ModelGroup(Struct, frozen=True, forbid_unknown_fields=True):
+class ModelGroup(StrictStruct):
     """Nodes with another model than the job's."""
 
     select: GroupSelector
@@ -614,7 +614,7 @@ class ModelGroup(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True):
+class PlacementSection(NodeConstraints):
     """Placement of tasks without data, including heads of clusters, and choice of the cut (`method.cut: auto`).
 
     Without this section such tasks go to the best nodes of the cloud. With it they go where a training step costs
@@ -662,7 +662,7 @@ class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True)
         return self.roles.get(role, NodeConstraints() if evaluates else self)
 
 
-class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
+class Budgets(StrictStruct):
     """Limits of the job. At 80 % of a limit the job warns, at 100 % it ends with its present model. None: no limit."""
 
     time_s: Positive | None = None
@@ -683,7 +683,7 @@ class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
 MAX_CLOSING_ROUNDS: Final = 3
 
 
-class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
+class JobFile(StrictStruct):
     """One job file."""
 
     name: Id

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, field
 
 from fog_common.wire.files.projects import ShippedProject
-from fog_common.wire.types import WaitSeconds
+from fog_common.wire.types import StrictStruct, WaitSeconds
 from fog_learning.job.learner import Reference
 
 EntryName = Annotated[
@@ -22,7 +22,7 @@ EntryName = Annotated[
 ]
 
 
-class StrategySection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class StrategySection(StrictStruct, omit_defaults=True):
     factory: Reference = field(default="", name="import")
     """Your Strategy, as `"module:Name"`. It is a subclass of `foglearn.Strategy`, or a function that returns one, and
     is called with `arguments`.

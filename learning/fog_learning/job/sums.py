@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common import config
 from fog_common.wire.data.media import TokenCount
 from fog_common.wire.text import format_list, printable
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import PinnedBase
@@ -23,7 +24,7 @@ UNSEEN_MACHINES_KEY: Final = "test_unseen_machines"
 UNKNOWN_KEY: Final = "answers_unknown"
 
 
-class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class SumsParameters(StrictStruct):
     features: Literal["auto", "values", "spectral"] = "auto"
     """What the model sees of an example. `values` is each column of a row, or each value of a window. `spectral` is the
     level and the energy by frequency of each channel of a window or a sound. `auto` takes `spectral` for sounds and for
@@ -41,7 +42,7 @@ class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
 
 
-class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
+class RidgeParameters(SumsParameters):
     random_features: Annotated[int, Meta(ge=0)] = 0
     """The number of fixed, random combinations of the values that the model sees too. With them it can learn what is
     not linear, such as a tolerance band or the shape of a digit. It uses them only if they clearly lower its error.
@@ -56,7 +57,7 @@ class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class BaselineParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class BaselineParameters(StrictStruct):
     source: Annotated[str, Meta(max_length=255)] = ""
     """For photos, the pretrained model that computes their features, such as `facebook/dinov2-small`."""
     precision: Literal["float32", "int8"] = "float32"

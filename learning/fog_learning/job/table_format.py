@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.wire.data.conventions import MAX_MISSING_MARKS, MissingMark
+from fog_common.wire.types import StrictStruct
 
 
-class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class TableFormat(StrictStruct, omit_defaults=True):
     """How the files of a table are written. Whatever is left out is inferred from each file."""
 
     header: bool | None = None

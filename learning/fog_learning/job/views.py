@@ -10,18 +10,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.types import StrictStruct
 
 Transform = Literal["none", "gaussian_blur", "random_erasure", "horizontal_flip", "vertical_flip", "random_crop"]
 
 T = TypeVar("T")
 
 
-class View(Struct, frozen=True, forbid_unknown_fields=True):
+class View(StrictStruct):
     """What one source sees of each example: first its channels are taken, then the transform is applied."""
 
     transform: Transform = "none"

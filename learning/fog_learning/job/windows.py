@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.wire.data.windows import RowCount, Windowing
+from fog_common.wire.types import StrictStruct
 
 ColumnName = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
-class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Windows(StrictStruct, omit_defaults=True):
     """Each example is a window of consecutive rows of a table, with the shape (columns, length). No window spans a
     gap in time, or mixes rows of several series.
     """

@@ -9,19 +9,17 @@ from __future__ import annotations
 from math import prod
 from typing import Any, Literal
 
-from msgspec import Struct
-
 from fog_common.errors import ConfigError
-from fog_common.wire.types import MAX_ITEMS
+from fog_common.wire.types import MAX_ITEMS, StrictStruct
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.spec import Block, ModelSpec
 
 
-class NoParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class NoParameters(StrictStruct):
     pass
 
 
-class MlpParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class MlpParameters(StrictStruct):
     hidden: tuple[int, ...] = (64,)
     """The width of each hidden layer. An empty list gives a linear model, such as logistic regression."""
 
@@ -39,7 +37,7 @@ def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     return ModelSpec("mlp", input_shape, classes, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
-class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class AutoencoderParameters(StrictStruct):
     hidden: tuple[int, ...] = (32,)
     """The width of each hidden layer of the encoder. The decoder has the same ones in reverse order. An empty list
     gives a linear model.
@@ -75,7 +73,7 @@ def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     return ModelSpec("autoencoder", input_shape, values, (Block(first.name, (Flatten(), *first.layers)), *rest))
 
 
-class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class CnnParameters(StrictStruct):
     channels: tuple[int, int] = (16, 32)
     """The numbers of output channels of the two convolutions."""
     kernel: int = 3
@@ -128,7 +126,7 @@ def lenet5(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     )
 
 
-class LeafParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class LeafParameters(StrictStruct):
     hidden: int = 2048
     """The width of the fully connected hidden layer."""
     channels: tuple[int, int] = (32, 64)
@@ -181,7 +179,7 @@ def alexnet(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     )
 
 
-class VggParameters(Struct, frozen=True, forbid_unknown_fields=True):
+class VggParameters(StrictStruct):
     norm: Literal["group", "none"] = "group"
     """`group` adds GroupNorm with 32 groups after each convolution, and `none` adds no normalisation. BatchNorm is not
     offered, because its statistics depend on how a batch is divided between nodes, so neither averaging nor splitting

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.config import convert
@@ -20,7 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.boxes import Activation, ClassNumber, Coordinates, Detector, Form, RowPart, Unit
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
-from fog_common.wire.types import Ratio
+from fog_common.wire.types import Ratio, StrictStruct
 from fog_learning.core.arrays import Array
 from fog_learning.serving.export.declarations import BOXES_KEY, METADATA_PREFIX, parse_json
 from fog_learning.serving.export.detector_makers import (
@@ -50,7 +50,7 @@ _SCALE_KEYS: Final = ("scale", "mean", "std")
 _FIT_KEYS: Final = ("fit", "pad_value", "pad_at_end")
 
 
-class BoxesKeys(Struct, frozen=True, forbid_unknown_fields=True):
+class BoxesKeys(StrictStruct):
     """The keys of the declaration `boxes`. Most are fields of `Detector`. A key at None is left to the file."""
 
     form: Form | None = None

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import Precision
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.views import Transform, View
 from fog_learning.serving.exits.choice import MIN_TABLE_ROWS
 
@@ -55,7 +56,7 @@ def degradation_problem(precision: Precision, degradation: Mapping[str, float], 
 
 # The `method` section of an export job's file.
 # A source is a node, such as a camera, that supplies part of each example's input.
-class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):
+class ExportPlan(StrictStruct):
     calibration_rows: Annotated[int, Meta(ge=MIN_CALIBRATION_ROWS, le=1 << 31)] = 512
     """The number of training examples, drawn with the job's seed, that calibrate the ranges of the activations for
     `int8`.

@@ -11,7 +11,7 @@ from math import prod
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from fog_common.config import convert
@@ -27,7 +27,7 @@ from fog_common.wire.data.media import (
     SoundInput,
 )
 from fog_common.wire.serving.deployment import TensorSpec
-from fog_common.wire.types import Finite
+from fog_common.wire.types import Finite, StrictStruct
 
 PIXEL_RANGE: Final = (0.0, 255.0)
 INT16_RANGE: Final = (-32768.0, 32767.0)
@@ -38,7 +38,7 @@ _Sides = Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)]
 _Keys = TypeVar("_Keys")
 
 
-class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
+class ImageKeys(StrictStruct):
     """The keys of an image declaration. A key left at None is inferred from the input, or else is an error."""
 
     scale: tuple[Finite, Finite] | None = None
@@ -60,7 +60,7 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
     """Whether `pad` puts the image in the top left corner instead of the centre."""
 
 
-class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
+class SoundKeys(StrictStruct):
     """The keys of a sound declaration: the sample rate, the number of samples, and the range of their values."""
 
     rate: SampleRate

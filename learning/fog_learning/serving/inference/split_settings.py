@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from math import prod
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput
@@ -24,7 +24,7 @@ from fog_common.wire.serving.deployment import (
     StoredFile,
 )
 from fog_common.wire.serving.split import MAX_HOPS
-from fog_common.wire.types import Ratio, ShortStr, ShortStrs
+from fog_common.wire.types import Ratio, ShortStr, ShortStrs, StrictStruct
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
 from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
@@ -55,7 +55,7 @@ Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """
 
 
-class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class CutKeys(StrictStruct, kw_only=True):
     """The keys of the `method` section that the coordinator reads, too."""
 
     cut: ShortStr | ShortStrs = NONE
