@@ -24,7 +24,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Array
 from fog_learning.models.baseline import THRESHOLD_SCORE, FleetBaselines, Gaussian
-from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, batched_value_info
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.inference.baseline_answers import baseline_outputs
 from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of
 
@@ -36,7 +36,7 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     width = 2 * quantities
     states, candidates_by_machine, means, whitenings = _tables(model, width)
     count = candidates_by_machine.shape[1]
-    writer = ExpressionWriter()
+    writer = GraphWriter()
     add = writer.add
     writer.graph.input.extend(
         [

@@ -24,9 +24,9 @@ def write_detector_head(
     _, rows, columns = spec.input_shape
     outputs = _write_convolutions(writer, value, spec, weights)
     shape = (4 + spec.classes, 4 * rows * columns)
-    log_distances, logits = _split(writer, writer.reshape(outputs, shape, "head/candidates"), 4, shape[0])
+    log_distances, logits = _split(writer, writer.reshape(outputs, shape), 4, shape[0])
     centres, sizes = _write_boxes(writer, log_distances, (2 * rows, 2 * columns), image_size)
-    writer.node("Concat", [centres, sizes, writer.node("Sigmoid", [logits], "head/scores")], OUTPUT, axis=1)
+    writer.add("Concat", centres, sizes, writer.add("Sigmoid", logits), name=OUTPUT, axis=1)
     writer.output(OUTPUT, TensorProto.FLOAT, shape)
 
 
@@ -37,51 +37,35 @@ def _write_convolutions(writer: GraphWriter, value: str, spec: ModelSpec, weight
         inputs = [x, writer.constant(kernel, weights[kernel]), writer.constant(bias, weights[bias])]
         return writer.node("Conv", inputs, f"head/{name}", dilations=[dilation] * 2, pads=[margin] * 4)
 
-    def relu(x: str) -> str:
-        return writer.node("Relu", [x], f"{x}.relu")
-
-    def add(x: str, addend: str) -> str:
-        return writer.node("Add", [x, addend], f"{addend}.sum")
-
-    def to_cells(x: str) -> str:
-        return writer.node("DepthToSpace", [x], f"{x}.cells", blocksize=2)
-
+    add = writer.add
     layer = head_layer(spec)
     width = spec.input_shape[0]
-    features = writer.node("Mul", [value, writer.constant("head/scale", 1 / FEATURE_SCALE)], "head/features")
+    features = add("Mul", value, np.float32(1 / FEATURE_SCALE))
     coarse, fine = _split(writer, features, width - 4 * layer.fine_features, width)
     patches = convolve("coarse", coarse)
     for index, dilation in enumerate(layer.dilations):
-        patches = add(patches, convolve(f"context{index}", relu(patches), dilation))
-    repeated = writer.node("Concat", [convolve("spread", relu(patches))] * 4, "head/repeated", axis=1)
-    cells = add(convolve("fine", to_cells(fine)), to_cells(repeated))
-    cells = add(cells, convolve("mix", relu(cells)))
-    return convolve("output", relu(cells))
+        patches = add("Add", patches, convolve(f"context{index}", add("Relu", patches), dilation))
+    repeated = add("Concat", *[convolve("spread", add("Relu", patches))] * 4, axis=1)
+    cells = convolve("fine", add("DepthToSpace", fine, blocksize=2))
+    cells = add("Add", cells, add("DepthToSpace", repeated, blocksize=2))
+    cells = add("Add", cells, convolve("mix", add("Relu", cells)))
+    return convolve("output", add("Relu", cells))
 
 
 def _write_boxes(
     writer: GraphWriter, log_distances: str, grid: tuple[int, int], image_size: tuple[int, int]
 ) -> tuple[str, str]:
     """Return the centres and the sizes of the boxes in pixels, each (photos, 2, cells)."""
-
-    def apply(op: str, x: str, constant: object, name: str) -> str:
-        return writer.node(op, [x, writer.constant(f"head/{name}.constant", constant)], f"head/{name}")
-
+    add = writer.add
     cell_pixels = np.array([[image_size[1] / grid[1]], [image_size[0] / grid[0]]])
-    powers = writer.node("Exp", [apply("Min", log_distances, MAX_LOG_DISTANCE, "bounded")], "head/powers")
-    before, after = _split(writer, apply("Sub", powers, 1, "distances"), 2, 4)
-    shifts = apply("Mul", writer.node("Sub", [after, before], "head/difference"), cell_pixels / 2, "shifts")
-    sides = writer.node("Relu", [writer.node("Add", [before, after], "head/sum")], "head/sides")
-    centres = apply("Add", shifts, cell_centres(*grid).T * cell_pixels, "centres")
-    return centres, apply("Mul", sides, cell_pixels, "sizes")
+    powers = add("Exp", add("Min", log_distances, np.float32(MAX_LOG_DISTANCE)))
+    before, after = _split(writer, add("Sub", powers, np.float32(1)), 2, 4)
+    shifts = add("Mul", add("Sub", after, before), (cell_pixels / 2).astype(np.float32))
+    sides = add("Relu", add("Add", before, after))
+    centres = add("Add", shifts, (cell_centres(*grid).T * cell_pixels).astype(np.float32))
+    return centres, add("Mul", sides, cell_pixels.astype(np.float32))
 
 
 def _split(writer: GraphWriter, value: str, first_count: int, count: int) -> tuple[str, str]:
     """Return the first channels of a value, and the others."""
-
-    def part(name: str, start: int, end: int) -> str:
-        bounds = {"start": start, "end": end, "axis": 1}
-        inputs = [writer.constant(f"{name}.{kind}", [number], np.int64) for kind, number in bounds.items()]
-        return writer.node("Slice", [value, *inputs], name)
-
-    return part(f"{value}.first", 0, first_count), part(f"{value}.rest", first_count, count)
+    return writer.add("Slice", value, [0], [first_count], [1]), writer.add("Slice", value, [first_count], [count], [1])

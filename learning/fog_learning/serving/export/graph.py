@@ -67,9 +67,22 @@ class GraphWriter:
         self.graph.node.append(helper.make_node(op, inputs, [name], name, **attributes))
         return name
 
-    def reshape(self, value: str, shape: Shape, name: str) -> str:
+    def add(self, op: str, *inputs: Any, name: str = "", **attributes: Any) -> str:
+        """Add a node, which needs no name.
+
+        An input that is not a name becomes a constant. Integers become int64, and floats keep their type, which is
+        float64 for those of Python.
+        """
+        name = name or f"{op}{len(self.graph.node)}"
+        names = [
+            value if isinstance(value, str) else self.constant(f"{name}.{index}", value, _constant_type(value))
+            for index, value in enumerate(inputs)
+        ]
+        return self.node(op, names, name, **attributes)
+
+    def reshape(self, value: str, shape: Shape, name: str = "") -> str:
         """Give each row this shape. The leading 0 tells ONNX to keep the size of the batch axis."""
-        return self.node("Reshape", [value, self.constant(f"{name}.shape", (0, *shape), np.int64)], name)
+        return self.add("Reshape", value, (0, *shape), name=name)
 
     def output(self, name: str, element_type: int, shape: Shape = ()) -> None:
         """Declare an output whose rows have this shape."""
@@ -195,17 +208,6 @@ def required_inputs(graph: GraphProto) -> list[ValueInfoProto]:
     """Return the inputs that a caller must give. Old files also list their weights as inputs."""
     weights = {tensor.name for tensor in graph.initializer}
     return [info for info in graph.input if info.name not in weights]
-
-
-class ExpressionWriter(GraphWriter):
-    def add(self, op: str, *inputs: Any, name: str = "", **attributes: Any) -> str:
-        """Add a node, which needs no name. An input that is not a name becomes a constant, of int64 unless it has floats."""
-        name = name or f"{op}{len(self.graph.node)}"
-        names = [
-            value if isinstance(value, str) else self.constant(f"{name}.{index}", value, _constant_type(value))
-            for index, value in enumerate(inputs)
-        ]
-        return self.node(op, names, name, **attributes)
 
 
 def _constant_type(value: Any) -> Any:

@@ -65,7 +65,7 @@ from fog_learning.serving.export.baseline import build_baseline_model
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.declarations import write_detector_declaration, write_sound_declaration
 from fog_learning.serving.export.detector_head import write_detector_head
-from fog_learning.serving.export.graph import INPUT, BlockModel, ExpressionWriter, GraphWriter
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.scale import write_output, write_scaled_input
 from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint_model
@@ -78,7 +78,7 @@ def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Input
     scenes = model.all_scenes
     scorer = SceneScorer(scenes)
     _, places, width = scorer.means.shape
-    writer = ExpressionWriter()
+    writer = GraphWriter()
     add = writer.add
     writer.graph.input.append(
         helper.make_tensor_value_info(writer.constant(MACHINE_INPUT, [0], np.int64), TensorProto.INT64, [None])
@@ -98,17 +98,23 @@ def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Input
     whitening = add("Cast", add("Gather", scorer.whitenings, nearest), to=TensorProto.FLOAT)
     patch_scores = add("ReduceSumSquare", add("MatMul", offsets, whitening), [2], keepdims=0)
     write_distance_score(writer, patch_scores, places, SCORED_PATCHES)
-    add("Not", add("LessOrEqual", SCORE_OUTPUT, THRESHOLD_SCORE), name=ANOMALY_OUTPUT)
-    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
-    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
+    _write_verdict(writer, THRESHOLD_SCORE)
     write_worst_region(writer, patch_scores, grid)
     writer.output(MACHINE_OUTPUT, TensorProto.INT64)
     writer.describe({"image": inputs.image, "baselines": model.for_signature(), THRESHOLD_KEY: THRESHOLD_SCORE})
     return BlockModel(writer.proto, {}, 2 * places * width * (width + len(scenes)))
 
 
+def _write_verdict(writer: GraphWriter, threshold: float) -> None:
+    """Declare two outputs: the score, and whether it exceeds the threshold."""
+    # Negating the comparison makes a NaN score an anomaly.
+    writer.add("Not", writer.add("LessOrEqual", SCORE_OUTPUT, float(threshold)), name=ANOMALY_OUTPUT)
+    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
+    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
+
+
 def write_unknown(
-    writer: ExpressionWriter, features: str, scores: str, weights: Mapping[str, Array], classes: tuple[str, ...]
+    writer: GraphWriter, features: str, scores: str, weights: Mapping[str, Array], classes: tuple[str, ...]
 ) -> str:
     """Take the scores of these classes, and return the name of those that include `unknown`."""
     add, offsets = writer.add, np.array(unknown_offsets(classes), np.float32)
@@ -124,18 +130,10 @@ def _write_reconstruction_score(writer: GraphWriter, scaled: str, reconstructed:
 
     `scaled` names the model's (batch, *shape) inputs and `reconstructed` its outputs.
     """
-    by_column_shape = (shape[0], prod(shape[1:]))
-    operands = [
-        writer.reshape(reconstructed, by_column_shape, "_score.reconstructed"),
-        writer.reshape(scaled, by_column_shape, "_score.given"),
-    ]
-    errors = writer.node("Sub", operands, "_score.errors")
-    value = writer.node("Cast", [errors], "_score.wide", to=TensorProto.DOUBLE)
-    value = writer.node("Mul", [value, value], "_score.squares")
-    value = writer.node(
-        "ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0
-    )
-    writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE_OUTPUT, keepdims=0)
+    add, by_column_shape = writer.add, (shape[0], prod(shape[1:]))
+    errors = add("Sub", writer.reshape(reconstructed, by_column_shape), writer.reshape(scaled, by_column_shape))
+    errors = add("Cast", errors, to=TensorProto.DOUBLE)
+    add("ReduceMax", add("ReduceMean", add("Mul", errors, errors), [2], keepdims=0), [1], name=SCORE_OUTPUT, keepdims=0)
 
 
 def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: ModelSpec, threshold: float) -> None:
@@ -148,13 +146,7 @@ def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: M
         write_distance_score(writer, value, spec.classes)
     else:
         _write_reconstruction_score(writer, scaled, value, spec.input_shape)
-    is_normal = writer.node(
-        "LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal"
-    )
-    # Negating the comparison makes a NaN score an anomaly.
-    writer.node("Not", [is_normal], ANOMALY_OUTPUT)
-    writer.output(SCORE_OUTPUT, TensorProto.DOUBLE)
-    writer.output(ANOMALY_OUTPUT, TensorProto.BOOL)
+    _write_verdict(writer, threshold)
     if has_patches(spec):
         write_worst_region(writer, value, spec.input_shape[1:])
         writer.proto.metadata_props.add(key=THRESHOLD_KEY, value=str(threshold))
@@ -207,7 +199,7 @@ def build_result_model(
         )
     if traits_of(card.model.get("name")).learns_machines:
         return _build_baselines(content, card, inputs)
-    writer = ExpressionWriter()
+    writer = GraphWriter()
     arrays = Arrays.decode(content)
     if is_detector(card.model):
         return _build_detector(writer, card, inputs, arrays)

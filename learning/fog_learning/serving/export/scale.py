@@ -55,8 +55,7 @@ def write_columns(
     origins += [index for index in (*time_columns, *word_columns) for _ in range(columns[index].width)]
     # Restore the order of the raw columns. Those with origin -1 sort first, and are skipped.
     order = np.argsort(origins, kind="stable")[len(time_columns) :]
-    joined = writer.node("Concat", parts, f"{name}.parts", axis=1)
-    return writer.node("Gather", [joined, writer.constant(f"{name}.order", order, np.int64)], f"{name}.encoded", axis=1)
+    return writer.add("Gather", writer.add("Concat", *parts, axis=1), order, axis=1)
 
 
 def _write_filled_input(
@@ -66,46 +65,32 @@ def _write_filled_input(
     writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE, (len(columns),)))
     if all(column.fill is None for column in columns):
         return name
-    fills = writer.constant(
-        f"{name}.fills", [nan if column.fill is None else column.fill for column in columns], np.float64
-    )
-    is_missing = writer.node("IsNaN", [name], f"{name}.missing")
-    for index, number in enumerate(missing_numbers):
-        mark = writer.constant(f"{name}.mark{index}", number, np.float64)
-        is_marked = writer.node("Equal", [name, mark], f"{name}.marked{index}")
-        is_missing = writer.node("Or", [is_missing, is_marked], f"{name}.missing{index}")
-    return writer.node("Where", [is_missing, fills, name], f"{name}.filled")
+    fills = [nan if column.fill is None else float(column.fill) for column in columns]
+    is_missing = writer.add("IsNaN", name)
+    for number in missing_numbers:
+        is_missing = writer.add("Or", is_missing, writer.add("Equal", name, float(number)))
+    return writer.add("Where", is_missing, fills, name)
 
 
 def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Sequence[int]) -> str:
     """Encode times as sines and cosines. A cosine is a shifted sine, as older onnxruntime has no Cos in float64."""
     periods = np.tile(np.repeat(TIME_PERIODS_S, 2), len(positions))
-    repeated_positions = writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)
-    value = writer.node("Gather", [numeric_input, repeated_positions], "_time.seconds", axis=1)
-    value = writer.node("Mod", [value, writer.constant("_time.periods", periods, np.float64)], "_time.within", fmod=1)
-    value = writer.node("Mul", [value, writer.constant("_time.speeds", tau / periods, np.float64)], "_time.angles")
-    phase_offsets = writer.constant("_time.ahead", np.resize([0, tau / 4], len(periods)), np.float64)
-    value = writer.node("Add", [value, phase_offsets], "_time.shifted")
-    return writer.node("Sin", [value], "_time.phases")
+    seconds = writer.add("Gather", numeric_input, np.repeat(positions, 2 * len(TIME_PERIODS_S)), axis=1)
+    angles = writer.add("Mul", writer.add("Mod", seconds, periods, fmod=1), tau / periods)
+    return writer.add("Sin", writer.add("Add", angles, np.resize([0, tau / 4], len(periods))))
 
 
 def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]) -> str:
-    name = f"_word{position}"
-    codes = list(range(len(vocabulary)))
-    value = writer.node(
-        "Gather", [STRING_INPUT, writer.constant(f"{name}.place", [position], np.int64)], f"{name}.text", axis=1
-    )
-    value = writer.node(
+    codes = np.arange(len(vocabulary))
+    code = writer.add(
         "LabelEncoder",
-        [value],
-        f"{name}.code",
+        writer.add("Gather", STRING_INPUT, [position], axis=1),
         domain=ML_DOMAIN,
         keys_strings=list(vocabulary),
-        values_int64s=codes,
+        values_int64s=codes.tolist(),
         default_int64=-1,
     )
-    value = writer.node("Equal", [value, writer.constant(f"{name}.codes", codes, np.int64)], f"{name}.equal")
-    return writer.node("Cast", [value], f"{name}.hot", to=TensorProto.DOUBLE)
+    return writer.add("Cast", writer.add("Equal", code, codes), to=TensorProto.DOUBLE)
 
 
 SCALE_INPUTS: Final = ("shift", "divide")
@@ -126,17 +111,14 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
         writer.graph.input.append(
             batched_value_info(name, TensorProto.DOUBLE if is_float64 else TensorProto.FLOAT, inputs.shape)
         )
-        value = name if is_float64 else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
+        value = name if is_float64 else writer.add("Cast", name, to=TensorProto.DOUBLE)
     broadcast_shape = (-1, *(1,) * (len(inputs.shape) - 1))
     for op, key in zip(("Sub", "Div"), SCALE_INPUTS, strict=True):
         if per_node_scale:
             writer.graph.input.append(helper.make_tensor_value_info(key, TensorProto.DOUBLE, [f"{key}_columns"]))
-            operand = writer.node(
-                "Reshape", [key, writer.constant(f"{name}.{key}.shape", broadcast_shape, np.int64)], f"{name}.{key}"
-            )
+            value = writer.add(op, value, writer.add("Reshape", key, broadcast_shape))
         else:
-            operand = writer.constant(f"{name}.{key}", np.reshape(getattr(inputs, key), broadcast_shape), np.float64)
-        value = writer.node(op, [value, operand], f"{name}.{op.lower()}")
+            value = writer.add(op, value, np.array(getattr(inputs, key), float).reshape(broadcast_shape))
     return writer.node("Cast", [value], f"{name}.scaled", to=TensorProto.FLOAT)
 
 
@@ -150,13 +132,8 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
         if {len(inputs.target_shift), len(inputs.target_divide)} != {outputs}:
             raise ConfigError(f"the scale of the model's targets is not that of its {outputs} outputs")
         element_type = TensorProto.DOUBLE
-        value = writer.node("Cast", [value], "_target.wide", to=element_type)
-        value = writer.node(
-            "Mul", [value, writer.constant("_target.divide", inputs.target_divide, np.float64)], "_target.mul"
-        )
-        value = writer.node(
-            "Add", [value, writer.constant("_target.shift", inputs.target_shift, np.float64)], "_target.add"
-        )
+        value = writer.add("Mul", writer.add("Cast", value, to=element_type), np.array(inputs.target_divide, float))
+        value = writer.add("Add", value, np.array(inputs.target_shift, float))
     # The inputs of a model with several data sources are named by the user, so the usual name may be taken.
     name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
     # `cut_points` holds the output of each block of layers, and the last block now ends here.

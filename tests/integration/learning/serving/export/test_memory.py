@@ -21,7 +21,7 @@ from fog_common.wire.serving.deployment import Export
 from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained.base_file import find_base
-from fog_learning.serving.export.graph import INPUT, ExpressionWriter, batched_value_info, serialize
+from fog_learning.serving.export.graph import INPUT, GraphWriter, batched_value_info, serialize
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source
 from support.pretrained import checkpoint, write_photos
@@ -34,7 +34,7 @@ WITH_PEAK = (
 
 
 def layers(count: int, width: int) -> ModelProto:
-    writer, value, rng = ExpressionWriter(), INPUT, np.random.default_rng(0)
+    writer, value, rng = GraphWriter(), INPUT, np.random.default_rng(0)
     for _ in range(count):
         value = writer.add("Tanh", writer.add("MatMul", value, rng.standard_normal((width, width), np.float32) / width))
     writer.graph.input.append(batched_value_info(INPUT, 1, (width,)))
