@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 
 from fog_common.compat.backports import assert_never
@@ -114,7 +115,7 @@ def build_module(
     blocks = OrderedDict[str, nn.Module]()
     # The layers draw random weights that are overwritten below. Building on the meta device would avoid that, but it
     # imports sympy, which costs 1.5 s and 35 MB.
-    with torch.random.fork_rng(devices=[]):
+    with forked_rng():
         for block in spec.span(first, last):
             layers = OrderedDict[str, nn.Module]()
             for layer in block.layers:
@@ -207,8 +208,7 @@ def _tested(module: nn.Module, spec: ModelSpec) -> nn.Module:
 def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:
     from fog_learning.models.pretrained.network import PretrainedNetwork
 
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    with forked_rng(seed):
         return PretrainedNetwork(**spec.arguments, classes=spec.classes)
 
 
@@ -223,7 +223,7 @@ def _build_custom(spec: ModelSpec, seed: int, mode: AbstractContextManager[objec
         with mode:
             return factory(**{name: value for name, value in offered.items() if name in names} | spec.arguments)
 
-    with torch.random.fork_rng(devices=[]):
+    with forked_rng():
         try:
             try:
                 module = call(offered if any(each.kind is each.VAR_KEYWORD for each in taken.values()) else taken)

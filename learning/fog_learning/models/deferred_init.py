@@ -15,6 +15,7 @@ from math import prod
 from typing import Any, Final
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
@@ -112,7 +113,7 @@ class DeferredInit(TorchFunctionMode):
             state = torch.get_rng_state()
 
             def fill() -> Tensor:
-                with torch.random.fork_rng(devices=[]):
+                with forked_rng():
                     torch.set_rng_state(state)
                     return apply(torch.empty(shape, dtype=dtype))
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 
 from fog_learning.models.layers import Shape
@@ -37,8 +38,7 @@ def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping
         for parameter in module.parameters():
             if parameter.requires_grad:
                 parameter.add_(0.5)  # reveals tensors that follow the trained ones, such as a moving average
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
+    with forked_rng(0):
         examples = probe_examples(module, input_shape, 2)  # a batch of two random inputs
         for batch in (torch.zeros_like(examples), examples):
             # The module may refuse made-up values. A separate check runs it on real examples before the job starts.

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from math import prod, sqrt
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.nn.functional import linear
@@ -190,7 +191,7 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
         # `stream` returns a random generator that is seeded by its arguments.
         weight.data = torch.from_numpy(stream("weights", seed, name).uniform(-bound, bound, shape)).to(dtype)
         # Check that the module accepts the wider input, without advancing torch's random generator.
-        with torch.no_grad(), torch.random.fork_rng(devices=[]):
+        with torch.no_grad(), forked_rng():
             module.eval()(torch.zeros(2, *widened_shape, dtype=dtype))
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(

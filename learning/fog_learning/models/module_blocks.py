@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 
@@ -79,8 +80,7 @@ def trial_run(input_shape: Shape) -> Iterator[None]:
     """
     had_onednn, torch.backends.mkldnn.enabled = torch.backends.mkldnn.enabled, False
     try:
-        with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
+        with torch.no_grad(), forked_rng(0):
             yield
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(f"the module does not take examples of shape {tuple(input_shape)}: {error}") from None

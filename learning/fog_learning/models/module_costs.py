@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -72,7 +73,7 @@ def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFact
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     was_training = module.training
     with (
-        torch.random.fork_rng(devices=[]),
+        forked_rng(),
         saved_tensors_hooks(count_and_drop, lambda tensor: tensor),
         counter,
         as_if_compiling(),
@@ -106,7 +107,7 @@ def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFact
 
 def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """Measure the entire module as a single block."""
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _FlopCounter() as counter:
+    with torch.no_grad(), forked_rng(), _FlopCounter() as counter:
         shape = tuple(module(probe_examples(module, input_shape, BATCH_SIZE)).shape[1:])
     value_bytes = parameter_dtype(module).itemsize
     parameters = sum(parameter.numel() for parameter in module.parameters())

@@ -14,6 +14,7 @@ from math import inf, prod
 from typing import Final
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.func import functional_call
@@ -207,8 +208,7 @@ def _same_random_numbers() -> Iterator[None]:
     had_fast_path = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
+        with forked_rng(0):
             yield
     finally:
         torch.backends.mha.set_fastpath_enabled(had_fast_path)

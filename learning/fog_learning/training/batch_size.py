@@ -12,6 +12,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from msgspec import UNSET
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
@@ -68,8 +69,7 @@ def _measure_activation_size(backend: TensorBackend) -> int:
     """Return the number of values per row in a custom module's largest activation, measured on two rows."""
     module = backend.models.module().eval()
     x = torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device)
-    # fork_rng keeps this trial run from advancing the random numbers that later computations draw.
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
+    with torch.no_grad(), forked_rng(), _ActivationTracker(x) as tracker:
         module(x)
     return -(-tracker.max_values // len(x))  # rounded up
 

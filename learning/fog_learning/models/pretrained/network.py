@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
@@ -57,8 +58,8 @@ class Backbone(nn.Module):
 
         config = safe_config(description.config)
         self._preprocessing = description.preprocessing
-        with torch.random.fork_rng(devices=[]), _PlainMetaTensors():
-            torch.manual_seed(0)  # tensors that the checkpoint lacks get the same values on every node
+        # With the seed, tensors that the checkpoint lacks get the same values on every node.
+        with forked_rng(0), _PlainMetaTensors():
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
                 None,
                 config=config,

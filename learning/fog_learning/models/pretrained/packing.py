@@ -19,6 +19,7 @@ from typing import Any, Final, get_args
 import msgspec
 import numpy as np
 import torch
+from fog_learning.models.forked_rng import forked_rng
 import transformers
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -137,8 +138,7 @@ def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
 
     Raise `ConfigError` if two runs differ, since nodes compute each example's features only once.
     """
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
+    with torch.no_grad(), forked_rng(0):
         example = torch.randint(256, (1, *shape))  # serves as pixels or as token ids
         first, second = backbone(example), backbone(example)
     if not torch.allclose(first, second, atol=1e-4, equal_nan=True):

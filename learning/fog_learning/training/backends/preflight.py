@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
@@ -53,7 +54,7 @@ def check_module_on_zeros(
     Raises:
         ConfigError: The module fails. The text is written to follow the words `model NAME`.
     """
-    with torch.random.fork_rng(devices=[]):
+    with forked_rng():
         for training in (False, True):
             try:
                 output = module.train(training)(torch.zeros(2, *spec.input_shape, dtype=dtype))

@@ -16,6 +16,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
+from fog_learning.models.forked_rng import forked_rng
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from fog_common.disclosure import public
@@ -61,7 +62,7 @@ def _count_ready_batches(loader: Any) -> int | None:
     if length is None:
         return None
     if loader not in _counted or _counted[loader][0] != length:
-        with torch.random.fork_rng(devices=[]):  # each pass draws a seed
+        with forked_rng():  # each pass draws a seed
             _counted[loader] = length, _sum_batch_sizes(loader, length)
     return _counted[loader][1]
 
