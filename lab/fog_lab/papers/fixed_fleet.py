@@ -219,7 +219,7 @@ class FixedFleet:
     # -- the run ---------------------------------------------------------------------------
 
     def run(
-        self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False
+        self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], object] = lambda history: False
     ) -> FixedFleetResult:
         """Run the job until the root has finished or `should_stop(history)` is true.
 
@@ -245,7 +245,7 @@ class FixedFleet:
             nonlocal state
             state = self.root_state()
             report_progress(len(self._closed_rounds) / rounds)
-            return state.finished or should_stop(tuple(self._closed_rounds))
+            return state.finished or bool(should_stop(tuple(self._closed_rounds)))
 
         if not self._run_until(limit_s, has_ended):
             raise TimedOut(

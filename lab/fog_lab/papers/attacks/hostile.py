@@ -141,9 +141,8 @@ class HostileBackend(TorchBackend):
 
 
 def run(
-    settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES
+    settings: ExperimentSettings, fleet: HostileFleet = HostileFleet(), rules: Sequence[Rule] = RULES
 ) -> ExperimentOutcome:
-    fleet = fleet or HostileFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
         setting=setting_of(fleet, seeds),

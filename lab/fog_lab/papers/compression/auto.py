@@ -68,7 +68,7 @@ def run_to_target(
     fixed_fleet = FixedFleet(
         spec, tasks, links=link, node_model=lambda task: CLOUD_NODE if task.slot < 0 else NODE, seed=seed
     )
-    history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
+    history = fixed_fleet.run(should_stop=partial(first_round_reaching, target)).history
     target_round = first_round_reaching(target, history)
     last_round = target_round or history[-1]
     return TargetRunResult(
@@ -78,11 +78,10 @@ def run_to_target(
 
 def run(
     settings: ExperimentSettings,
-    setup: CompressionSetup | None = None,
+    setup: CompressionSetup = CompressionSetup(rounds=80),
     target: float = 0.95,
     fleets: Mapping[str, Sequence[LinkModel]] = FLEETS,
 ) -> ExperimentOutcome:
-    setup = setup or CompressionSetup(rounds=80)
     seeds = settings.seed_range(full=3, quick=1)
     single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]  # the codecs among which `auto` chooses
     cases = {

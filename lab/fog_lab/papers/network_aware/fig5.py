@@ -23,13 +23,12 @@ from fog_lab.papers.network_aware.runs import (
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)
+    settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(), sizes: Sequence[int] = (10, 20, 30, 40, 50)
 ) -> ExperimentOutcome:
     """Run the experiment.
 
     `fleet` has the parameters of the network and its data, and `sizes` the node counts to compare.
     """
-    fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting |= {"nodes": list(sizes), "c_ij(t)": f"U(0, {fleet.link_cost:g}) and U(0, 1/n)"}
@@ -67,7 +66,7 @@ def run(
     smallest = str(sizes[0])
     largest = str(sizes[-1])
     training_cases = {size: (fleets[size], partial(fleets[size].make_plan, "B")) for size in (smallest, largest)}
-    accuracies = sweep_accuracy(outcome, settings, "nodes", training_cases, seeds, "MLP" if settings.quick else "CNN")
+    accuracies = sweep_accuracy(outcome, settings, "nodes", training_cases, seeds)
     outcome.findings.append(
         verdict_accuracy_above(
             f"accuracy rises from {smallest} to {largest} nodes", accuracies[largest], accuracies[smallest]

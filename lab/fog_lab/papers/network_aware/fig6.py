@@ -27,10 +27,10 @@ PAPER_BEST_PERIOD = 20
 
 def run(
     settings: ExperimentSettings,
-    fleet: OffloadingFleet | None = None,
+    fleet: OffloadingFleet = OffloadingFleet(),
     periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50),
 ) -> ExperimentOutcome:
-    fleet = replace(fleet or OffloadingFleet(), process_within_period=True)
+    fleet = replace(fleet, process_within_period=True)
     seeds = settings.seed_range(full=5, quick=1)
     outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)
@@ -55,7 +55,7 @@ def run(
     cases = {period: (period_fleet, partial(period_fleet.make_plan, "B")) for period, period_fleet in fleets.items()}
     if settings.quick:
         cases = {period: cases[period] for period in (str(periods[0]), str(PAPER_BEST_PERIOD), str(periods[-1]))}
-    accuracies = sweep_accuracy(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")
+    accuracies = sweep_accuracy(outcome, settings, "period", cases, seeds)
     outcome.findings += [
         verdict_accuracy_above(
             f"accuracy: {PAPER_BEST_PERIOD} is better than {other}",

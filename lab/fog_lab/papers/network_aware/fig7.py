@@ -17,14 +17,13 @@ from fog_learning.protocols.offload.movement.problem import MovementPlan, Moveme
 
 def run(
     settings: ExperimentSettings,
-    fleet: OffloadingFleet | None = None,
+    fleet: OffloadingFleet = OffloadingFleet(),
     densities: Sequence[float] = (0, 0.1, 0.2, 0.3, 0.5, 0.7, 1),
 ) -> ExperimentOutcome:
     """Run the experiment.
 
     Tests override `fleet`, which describes the simulated nodes, and `densities`, which must include 0, 0.2, 0.5 and 1.
     """
-    fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)  # the number of seeds in a full and in a quick run
     outcome = new_outcome(fleet, settings, seeds)
     outcome.assumptions.append(
@@ -52,7 +51,6 @@ def run(
         "connectivity",
         {density: (fleet, cases[density]) for density in ("0.5", "1")},
         seeds,
-        "MLP" if settings.quick else "CNN",
     )
     outcome.findings.append(verdict_accuracy_above("accuracy rises from 0.5 to 1", accuracies["1"], accuracies["0.5"]))
     return outcome

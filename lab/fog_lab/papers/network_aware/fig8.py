@@ -38,8 +38,7 @@ DISCARD_COST_FACTOR: Final = 1.4
 """The cost of discarding a point divided by the mean cost of processing one. It is 0.7 / 0.5, as in Table III."""
 
 
-def run(settings: ExperimentSettings, fleet: OffloadingFleet | None = None) -> ExperimentOutcome:
-    fleet = fleet or OffloadingFleet(nodes=30)
+def run(settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(nodes=30)) -> ExperimentOutcome:
     outcome = ExperimentOutcome(simulated=[SYNTHETIC_COSTS_NOTE])
     processing_ms = _processing_ms(fleet.data)
     transfer_ms = {medium: _transfer_ms(PRESETS[preset], fleet.data) for medium, preset in MEDIA.items()}

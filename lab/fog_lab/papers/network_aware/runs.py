@@ -151,9 +151,9 @@ def sweep_accuracy(
     axis_name: str,
     cases: Mapping[str, tuple[OffloadingFleet, PlanFactory]],
     seeds: Sequence[int],
-    model: str,
 ) -> dict[str, list[float]]:
     """Return each case's accuracy for each seed, and add the rows to the outcome."""
+    model = "MLP" if settings.quick else "CNN"
     runs = settings.run_per_seed(
         {
             f"{axis_name} {case}": partial(planned_accuracy, fleet, model, make_plan)

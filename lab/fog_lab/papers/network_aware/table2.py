@@ -29,9 +29,8 @@ QUICK_PASSES = 2
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = (), passes: int = 0
+    settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(), models: Sequence[str] = (), passes: int = 0
 ) -> ExperimentOutcome:
-    fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)
     models = models or (("MLP",) if settings.quick else tuple(PAPER))

@@ -51,9 +51,8 @@ INTERPRETATIONS: Final = {"costs anew in each interval": False, "costs drawn onc
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, models: Sequence[str] = ()
+    settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(), models: Sequence[str] = ()
 ) -> ExperimentOutcome:
-    fleet = fleet or OffloadingFleet()
     seeds = settings.seed_range(full=5, quick=1)
     models = models or (("MLP",) if settings.quick else ("MLP", "CNN"))
     outcome = new_outcome(fleet, settings, seeds)

@@ -58,11 +58,10 @@ RunsByCase = Mapping[tuple[str, str], Sequence[TimeToAccuracy]]
 
 def run(
     settings: ExperimentSettings,
-    fleet: StragglerFleet | None = None,
+    fleet: StragglerFleet = StragglerFleet(),
     targets: Mapping[str, float] = TARGETS,
     untargeted_evaluations: int = UNTARGETED_EVALUATIONS,
 ) -> ExperimentOutcome:
-    fleet = fleet or StragglerFleet()
     seeds = settings.seed_range(full=5, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition], MAX_EVALUATIONS)

@@ -5,6 +5,7 @@ Simulated nodes of unequal speed train with one server (a star) until the model 
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 from statistics import fmean
 from typing import Any, Final
@@ -43,7 +44,7 @@ class TimeToAccuracy(Struct, frozen=True):
     def measure(cls, target: float, fixed_fleet: FixedFleet) -> TimeToAccuracy:
         """Run a job until its accuracy reaches the target."""
 
-        history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
+        history = fixed_fleet.run(should_stop=partial(first_round_reaching, target)).history
         target_round = first_round_reaching(target, history)
         rounds_to_target = history[: (target_round or history[-1]).round]
         return cls(

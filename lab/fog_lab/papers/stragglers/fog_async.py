@@ -98,9 +98,8 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
 
 
 def run(
-    settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS
+    settings: ExperimentSettings, fleet: SiteFleet = SiteFleet(), targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    fleet = fleet or SiteFleet()
     seeds = settings.seed_range(full=3, quick=1)
     cases = {
         (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition])

@@ -64,9 +64,8 @@ class LocalStepsFleet(Struct, frozen=True, kw_only=True):
 
 
 def run(
-    settings: ExperimentSettings, fleet: LocalStepsFleet | None = None, targets: Mapping[str, float] = TARGETS
+    settings: ExperimentSettings, fleet: LocalStepsFleet = LocalStepsFleet(), targets: Mapping[str, float] = TARGETS
 ) -> ExperimentOutcome:
-    fleet = fleet or LocalStepsFleet()
     seeds = settings.seed_range(full=5, quick=1)
     grid = FIXED_STEPS[2::2] if settings.quick else FIXED_STEPS
     cases: list[tuple[int | str, str, str]] = [

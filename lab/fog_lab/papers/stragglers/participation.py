@@ -84,8 +84,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
         }
 
 
-def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> ExperimentOutcome:
-    fleet = fleet or SampledFleet()
+def run(settings: ExperimentSettings, fleet: SampledFleet = SampledFleet()) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
     outcome = ExperimentOutcome(
         setting=setting_of(fleet, seeds),

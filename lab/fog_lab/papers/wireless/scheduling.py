@@ -110,8 +110,7 @@ class CellStudy(Struct, frozen=True, kw_only=True):
         return CellRun(job=job | sections, nodes=self.nodes, cell=cell, node=NodeModel(core_w=0.1))
 
 
-def run(settings: ExperimentSettings, study: CellStudy | None = None) -> ExperimentOutcome:
-    study = study or CellStudy()
+def run(settings: ExperimentSettings, study: CellStudy = CellStudy()) -> ExperimentOutcome:
     seeds = settings.seed_range(full=10, quick=1)
     conditions: dict[str, tuple[float, dict[str, Any]]] = {
         **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
