@@ -13,13 +13,13 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 
 from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import prepare_custom_module
 from fog_learning.models.deferred_init import DeferredInit
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.initial_weights import fill_initial_weights
 from fog_learning.models.layers import (
     BoxHead,

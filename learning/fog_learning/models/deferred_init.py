@@ -15,10 +15,11 @@ from math import prod
 from typing import Any, Final
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
+
+from fog_learning.models.forked_rng import forked_rng
 
 MIN_DEFERRED_BYTES: Final = 1 << 17
 _DRAWS_AT_A_TIME: Final = 1 << 16

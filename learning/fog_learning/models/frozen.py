@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import probe_examples
 

@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping
 from math import prod, sqrt
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.nn.functional import linear
@@ -20,6 +19,7 @@ from torch.nn.functional import linear
 from fog_common.errors import ConfigError
 from fog_learning.data.random_streams import stream
 from fog_learning.models.build import build_deferred, build_module, keep_segment
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import outlined_blocks
 from fog_learning.models.module_outline import outline_module

@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import takes_integer_inputs
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 
 

@@ -8,12 +8,12 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fog_learning.models.call_interception import as_if_compiling
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import parameter_dtype, probe_examples
 from fog_learning.models.module_outline import ModuleOutline

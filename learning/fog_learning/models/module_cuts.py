@@ -14,13 +14,13 @@ from math import inf, prod
 from typing import Final
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.func import functional_call
 
 from fog_common.errors import ConfigError
 from fog_learning.models.call_interception import VALUE_READS, as_if_compiling
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks, probe_examples
 from fog_learning.models.module_costs import measure_blocks

@@ -12,11 +12,11 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from msgspec import UNSET
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.training.backends.models import Models
 from fog_learning.training.backends.tensors import TensorBackend
 

@@ -23,7 +23,9 @@ from fog_lab.papers.network_aware.runs import (
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(), sizes: Sequence[int] = (10, 20, 30, 40, 50)
+    settings: ExperimentSettings,
+    fleet: OffloadingFleet = OffloadingFleet(),
+    sizes: Sequence[int] = (10, 20, 30, 40, 50),
 ) -> ExperimentOutcome:
     """Run the experiment.
 

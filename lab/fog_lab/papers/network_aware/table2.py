@@ -29,7 +29,10 @@ QUICK_PASSES = 2
 
 
 def run(
-    settings: ExperimentSettings, fleet: OffloadingFleet = OffloadingFleet(), models: Sequence[str] = (), passes: int = 0
+    settings: ExperimentSettings,
+    fleet: OffloadingFleet = OffloadingFleet(),
+    models: Sequence[str] = (),
+    passes: int = 0,
 ) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
     passes = passes or (QUICK_PASSES if settings.quick else PASSES)

@@ -13,7 +13,6 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
@@ -22,6 +21,7 @@ from fog_common.wire import tensors
 from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.custom_checks import DTYPES
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.pretrained.base_file import BaseDescription, find_base, read_description
 
 FEATURE_NORM: Final = 8.0

@@ -19,7 +19,6 @@ from typing import Any, Final, get_args
 import msgspec
 import numpy as np
 import torch
-from fog_learning.models.forked_rng import forked_rng
 import transformers
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -32,6 +31,7 @@ from fog_common.wire.api.models import Provenance
 from fog_common.wire.data.media import ImageInput, Resample
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.data.images.pixels import fit_image
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.pretrained.base_file import (
     DESCRIPTION_TENSOR,
     BaseDescription,

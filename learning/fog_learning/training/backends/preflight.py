@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
@@ -32,6 +31,7 @@ from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models.call_interception import as_if_compiling
 from fog_learning.models.custom_checks import takes_integer_inputs
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.module_cuts import CutTrial

@@ -16,11 +16,11 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
-from fog_learning.models.forked_rng import forked_rng
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_learning.models.forked_rng import forked_rng
 from fog_learning.training.job_warnings import warn
 
 DRY_RUN_BATCHES: Final = 2
