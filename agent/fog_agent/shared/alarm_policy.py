@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 
-class AlarmPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class AlarmPolicy(StrictStruct):
     evidence_days: Annotated[float, Meta(ge=0, le=3650)] = 30.0
     """How long this node keeps the readings or photos of an alarm. It keeps each machine's curves for as long, but for
     a week at most. The evidence of a confirmed fault and the sample of any verdict do not expire: they stay until they

@@ -10,14 +10,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.ids import ID_PATTERN, Id
+from fog_common.wire.types import StrictStruct
 
 ModelNameOrAll = Annotated[str, Meta(pattern=rf"^(\*|{ID_PATTERN})\Z", description="the name of a model, or '*'")]
 
 
-class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class CapturePolicy(StrictStruct):
     models: tuple[ModelNameOrAll, ...] = ()
     """The served models whose requests this node may keep on its disk, to be labelled and trained on here. `"*"` stands
     for every model.

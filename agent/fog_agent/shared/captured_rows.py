@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_common.wire.types import NonNegativeInt
+from fog_common.wire.types import NonNegativeInt, StrictStruct
 
 MAX_ID_CHARS: Final = 128
 """The longest request id that is kept as it is. The protocol allows any string, so longer ids are hashed."""
@@ -72,7 +72,7 @@ class CapturedRow(Struct, frozen=True):
     label: str | None = None
 
 
-class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
+class Feedback(StrictStruct):
     """The true label of one captured example."""
 
     id: str | int

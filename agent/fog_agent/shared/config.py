@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_agent.shared.http_config import HttpConfig
@@ -42,7 +42,7 @@ from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
 from fog_common.wire.serving.sources import MAX_SOURCES
-from fog_common.wire.types import PositiveRatio, WaitSeconds
+from fog_common.wire.types import PositiveRatio, StrictStruct, WaitSeconds
 
 AllowedModule = Annotated[
     str,
@@ -63,7 +63,7 @@ class DeclaredLink(Link, frozen=True, forbid_unknown_fields=True):
     """A direct link to another node, as the configuration declares it."""
 
 
-class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class AgentConfig(StrictStruct):
     node: Id
     """The node's name in the fleet, which is also its user name at the broker. It cannot be `coordinator`."""
     tier: Literal["thing", "edge", "fog", "cloud"] = "edge"

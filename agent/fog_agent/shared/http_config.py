@@ -9,10 +9,12 @@ from __future__ import annotations
 import ipaddress
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 
-class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class HttpConfig(StrictStruct):
     enabled: bool = True
     """Whether to answer over HTTP. With `false`, models answer only through the broker."""
     host: str = "127.0.0.1"

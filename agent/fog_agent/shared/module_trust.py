@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.crypto.code_signing import has_valid_signature
 from fog_common.wire.files.modules import PUBLIC_KEY_PATTERN, ShippedModule
 from fog_common.wire.files.projects import ShippedProject
+from fog_common.wire.types import StrictStruct
 
 PublicKeyLine = Annotated[
     str,
@@ -28,7 +29,7 @@ FileDigest = Annotated[
 CONFIG_HINT: Final = "policy.modules in its agent's configuration"
 
 
-class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
+class ModuleTrust(StrictStruct):
     """The signers and digests that the node's owner trusts. Nothing is trusted by default."""
 
     keys: tuple[PublicKeyLine, ...] = ()

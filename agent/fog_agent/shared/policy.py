@@ -32,7 +32,7 @@ from fnmatch import fnmatchcase
 from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_agent.shared.alarm_policy import AlarmPolicy
@@ -59,7 +59,7 @@ from fog_common.wire.data.consent import (
 from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, job_projects
 from fog_common.wire.text import printable
-from fog_common.wire.types import PositiveRatio
+from fog_common.wire.types import PositiveRatio, StrictStruct
 
 JobNamePattern = Annotated[
     str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")
@@ -70,7 +70,7 @@ _BYTES_PER_KBIT: Final = 125.0
 _NO_CUT: Final[tuple[object, ...]] = (None, "none", (), [])
 
 
-class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
+class DayLimits(StrictStruct):
     """Limits on what the workers of this node may use in 24 hours."""
 
     bytes: PositiveLimit | None = None
@@ -81,7 +81,7 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """The hours during which a worker may run."""
 
 
-class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class SecureAggregationPolicy(StrictStruct):
     max_row_share: PositiveRatio | None = None
     """The largest share of the training rows behind a secure sum that may come from this node, such as 0.5. A sum
     hardly hides an update with a larger share. The node sends no update if the share could exceed this after the
@@ -89,7 +89,7 @@ class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Policy(RowPolicies, kw_only=True):
     """The section `policy` of the agent's configuration."""
 
     operators: tuple[Id, ...] | None = None

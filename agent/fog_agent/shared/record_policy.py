@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.ids import Id
+from fog_common.wire.types import StrictStruct
 
 DISK_RESERVE_BYTES: Final = 200_000_000
 """The free space that recordings leave for checkpoints, models and the system."""
 
 
-class RecordPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class RecordPolicy(StrictStruct):
     sources: tuple[Id, ...] = ()
     """The sources that `fogctl watch` and `fogctl data record` may record on this node. Removing one ends its recordings."""
     max_mb: Annotated[float, Meta(ge=0.01, le=10_000_000)] = 1000.0

@@ -9,11 +9,12 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.ids import Id
 from fog_common.wire.serving.sources import MACHINE_LEVEL, MAX_MACHINE_CHARS, SOURCE_KINDS, SourceKind, SourceTraits
+from fog_common.wire.types import StrictStruct
 
 Fraction = Annotated[float, Meta(ge=0, le=1, description="a fraction of the width or height, from 0 to 1")]
 Pixels = Annotated[int, Meta(ge=1, le=16_384)]
@@ -26,7 +27,7 @@ _CAMERA_ADDRESS: Final = re.compile(
 )
 
 
-class SiteBroker(Struct, frozen=True, forbid_unknown_fields=True):
+class SiteBroker(StrictStruct):
     """An MQTT broker of the site, which carries the readings of sensors and the events of models."""
 
     host: str
@@ -84,7 +85,7 @@ class SiteBroker(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
+class SensorTopics(StrictStruct):
     """Where the readings of an MQTT source arrive."""
 
     broker: Id
@@ -129,7 +130,7 @@ class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
         return MACHINE_LEVEL in self.filters[0]
 
 
-class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class SourceConfig(StrictStruct):
     """A camera or a sensor. It has exactly one of the keys `rtsp`, `device`, `video`, `folder` and `mqtt`."""
 
     rtsp: str = ""

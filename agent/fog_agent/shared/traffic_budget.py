@@ -10,6 +10,8 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from fog_common.wire.types import StrictStruct
+
 
 class Date(Struct, frozen=True, order=True, array_like=True):
     """A date in the node's local time. It stands in for `datetime.date`.
@@ -25,7 +27,7 @@ class Date(Struct, frozen=True, order=True, array_like=True):
         return f"{self.year}-{self.month:02}-{self.day:02}"
 
 
-class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
+class MonthLimits(StrictStruct):
     """The limit on the node's traffic in one billing month."""
 
     bytes: Annotated[float, Meta(gt=0, le=1e15)] | None = None

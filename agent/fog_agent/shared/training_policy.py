@@ -11,12 +11,12 @@ import re
 from collections.abc import Mapping
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_agent.shared.pipe_frames import Throttle
 from fog_common.telemetry.inference_counters import BUCKET_COUNTERS, SECONDS_COUNTERS
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.types import RatioBelowOne
+from fog_common.wire.types import RatioBelowOne, StrictStruct
 
 TEMPERATURE_HYSTERESIS_C: Final = 5.0
 BATTERY_HYSTERESIS: Final = 0.05
@@ -37,7 +37,7 @@ Hours = Annotated[
 ]
 
 
-class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class TrainingPolicy(StrictStruct):
     max_celsius: Annotated[float, Meta(ge=0, le=150)] = 0.0
     """Training yields above this temperature, until the node is 5 °C cooler. `0` sets no limit."""
     min_battery: Annotated[float, Meta(ge=0, le=0.9)] = 0.0

@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.bus.address import host_problem, parse_endpoint
+from fog_common.wire.types import StrictStruct
 
 ALL_REFUSED_RETRY_S: Final = 30.0
 """If all subscriptions were refused, the bus reconnects after this time, in case the access list has been corrected."""
@@ -146,7 +147,7 @@ class Bus(Protocol):
 OnEvent = Callable[[BusEvent], None]
 
 
-class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class BrokerConfig(StrictStruct):
     """The `broker:` section of every configuration file."""
 
     host: str = "127.0.0.1"

@@ -9,15 +9,12 @@ from __future__ import annotations
 import sys
 from typing import Any, NoReturn
 
-__all__ = ["Self", "assert_never", "dataclass_transform"]
+__all__ = ["Self", "assert_never"]
 
 if sys.version_info >= (3, 11):
-    from typing import Self, assert_never, dataclass_transform  # noqa: TID251
+    from typing import Self, assert_never  # noqa: TID251
 else:
     Self = Any
 
     def assert_never(value: NoReturn, /) -> NoReturn:
         raise AssertionError(f"unexpected value {value!r}")
-
-    def dataclass_transform(**options: Any) -> Any:
-        return lambda decorated: decorated

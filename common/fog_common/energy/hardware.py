@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.types import NonNegativeFloat
+from fog_common.wire.types import NonNegativeFloat, StrictStruct
 
 BYTES_PER_MBIT: Final = 125_000.0
 MW_PER_MBIT_S: Final = 1e-3 / BYTES_PER_MBIT
@@ -25,7 +25,7 @@ class Board(Struct, frozen=True):
     """The additional watts of one busy core."""
 
 
-class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Radio(StrictStruct, kw_only=True):
     """The power of a network interface, in addition to that of its board.
 
     A radio is asleep (no power), connected while bytes move, or in its tail, which is the time for which it stays awake

@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, resolve_board, resolve_radio
+from fog_common.wire.types import StrictStruct
 
 NonNegative = Annotated[float, Meta(ge=0)]
 
@@ -22,7 +23,7 @@ READERS_WITHOUT_SENSOR: Final = ("model", "none")
 """Values of `energy.reader` that read no sensor."""
 
 
-class PmicFit(Struct, frozen=True, forbid_unknown_fields=True):
+class PmicFit(StrictStruct):
     """A linear correction of the power that a Raspberry Pi 5's power management chip (PMIC) reports.
 
     The chip does not see what is connected to the 5 V supply, so the node's watts are taken to be
@@ -36,7 +37,7 @@ class PmicFit(Struct, frozen=True, forbid_unknown_fields=True):
     """The watts that are added afterwards."""
 
 
-class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class EnergyConfig(StrictStruct):
     """The `energy:` section of an agent's configuration."""
 
     reader: str = "auto"

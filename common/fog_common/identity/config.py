@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from fog_common.wire.types import StrictStruct
 
 
-class IdentityConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class IdentityConfig(StrictStruct):
     """The PEM files by which the coordinator, nodes and operators recognise each other, whichever broker they use."""
 
     ca: str

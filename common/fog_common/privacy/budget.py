@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
+
+from fog_common.wire.types import StrictStruct
 
 DEFAULT_DELTA: Final = 1e-5
 
@@ -12,7 +14,7 @@ Epsilon = Annotated[float, Meta(ge=0.1, le=1e6)]
 Delta = Annotated[float, Meta(ge=1e-12, le=0.01)]
 
 
-class PrivacyBudget(Struct, frozen=True, forbid_unknown_fields=True):
+class PrivacyBudget(StrictStruct):
     """In an agent's policy: what all jobs together may spend of one data set."""
 
     epsilon: Epsilon

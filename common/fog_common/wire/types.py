@@ -7,13 +7,21 @@ of a wire struct is therefore one of these types. A type that ends in `OrNone` a
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 from msgspec import Meta, MsgspecError, Struct, field
 from msgspec.msgpack import Decoder
 
-from fog_common.compat.backports import dataclass_transform
 from fog_common.errors import WireError
+
+if sys.version_info >= (3, 11):
+    from typing import dataclass_transform
+else:
+
+    def dataclass_transform(**options: Any) -> Any:
+        return lambda decorated: decorated
+
 
 T = TypeVar("T")
 Key = TypeVar("Key")

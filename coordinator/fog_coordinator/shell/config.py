@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
@@ -33,7 +33,7 @@ from fog_common.ids import Id
 from fog_common.system.credentials import resolve_config_path, user_state_dir
 from fog_common.urls import REDACTED, without_password
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
-from fog_common.wire.types import WaitSeconds
+from fog_common.wire.types import StrictStruct, WaitSeconds
 from fog_coordinator.state.timeouts import Rules
 
 MAX_ADDRESSES: Final = 20
@@ -42,7 +42,7 @@ RESTRICTING_KEYS: Final = ("nodes.*.rights", "operators", "identity", "metrics.h
 """The keys that would open access if they could be written without a value."""
 
 
-class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
+class Metrics(StrictStruct):
     """Pages for Prometheus: /metrics, /healthz, /readyz."""
 
     host: str = "127.0.0.1"
@@ -53,7 +53,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
     """The port to listen on. `0` turns the pages off."""
 
 
-class RabbitMQConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class RabbitMQConfig(StrictStruct):
     """RabbitMQ's management API."""
 
     password: str
@@ -70,7 +70,7 @@ class RabbitMQConfig(Struct, frozen=True, forbid_unknown_fields=True):
         return f"RabbitMQConfig({self.username})"
 
 
-class StoreConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class StoreConfig(StrictStruct):
     """Where coordinators share results and the registry's files."""
 
     url: str
@@ -96,7 +96,7 @@ class StoreConfig(Struct, frozen=True, forbid_unknown_fields=True):
         return f"StoreConfig({without_password(self.url)})"
 
 
-class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class CoordinatorConfig(StrictStruct):
     broker: BrokerConfig = BrokerConfig()
     """How the coordinator connects to the MQTT broker."""
     identity: IdentityConfig | None = None

@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Literal
 
-from msgspec import Struct
-
-from fog_common.wire.types import RatioBelowOne
+from fog_common.wire.types import RatioBelowOne, StrictStruct
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import BlockName, Count, NonNegative, Positive
 
@@ -21,7 +19,7 @@ INITIAL_AUTO_STEPS: Final = 10
 """Local steps of the first round with `local_steps: auto`."""
 
 
-class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class OptimizerSettings(StrictStruct, kw_only=True):
     """Keys of the `method` section that select a server optimiser."""
 
     server_optimizer: Literal["none", "momentum", "adam", "yogi"] = "none"
@@ -52,7 +50,7 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
             yield IneffectiveKeys("method", ("beta2", "eps"), "only server_optimizer: adam or yogi reads it")
 
 
-class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class StarSettings(OptimizerSettings, kw_only=True):
     """Keys of the `method` section."""
 
     local_steps: Count | Literal["auto"] = 10

@@ -10,17 +10,17 @@ from __future__ import annotations
 from math import prod
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.types import Builtins, PositiveRatio
+from fog_common.wire.types import Builtins, PositiveRatio, StrictStruct
 from fog_learning.environments.spaces import Spaces
 
 EpisodeSteps = Annotated[int, Meta(ge=1, le=10_000)]
 
 
-class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="name"):
+class EnvironmentKind(StrictStruct, kw_only=True, tag_field="name"):
     """The section `method.environment` of a job; its tag is the key `name`."""
 
     steps: EpisodeSteps

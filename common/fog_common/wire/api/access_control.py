@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, get_args
 from msgspec import Meta, Struct
 
 from fog_common.ids import TIERS, Id
-from fog_common.wire.types import Tier
+from fog_common.wire.types import StrictStruct, Tier
 
 Right = Literal[
     "aggregate",  # run a job's server, and any other task without data
@@ -43,7 +43,7 @@ NodeLabels = Annotated[
 ]
 
 
-class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeRecord(StrictStruct):
     """An operator's record of an admitted node. It overrides what the node's agent announces."""
 
     tier: Tier

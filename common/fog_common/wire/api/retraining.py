@@ -14,14 +14,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate
 from fog_common.wire.security.privacy import JobPrivacy
-from fog_common.wire.types import Finite, NonNegativeInt, PositiveRatio, RatioBelowOne, ShortStr, Text
+from fog_common.wire.types import Finite, NonNegativeInt, PositiveRatio, RatioBelowOne, ShortStr, StrictStruct, Text
 
 CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]
 ACTIVE_CYCLE_PHASES: Final = ("training", "exporting", "gating")
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
-class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
+class Trigger(StrictStruct):
     """The conditions under which a loop starts a cycle."""
 
     labels: Annotated[int, Meta(ge=1, le=10**9)] = 500
@@ -36,7 +36,7 @@ class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
     """The least time between the end of a cycle and the next one."""
 
 
-class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
+class LoopFile(StrictStruct):
     """The settings of one retraining loop, as written in its file."""
 
     model: Id

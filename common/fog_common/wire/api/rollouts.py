@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.wire.serving.deployment import ShadowCounts
 from fog_common.wire.serving.monitoring import LabelCounts
-from fog_common.wire.types import Ratio
+from fog_common.wire.types import Ratio, StrictStruct
 
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]
 ENDED_ROLLOUT_PHASES: Final = ("done", "rolled_back")
@@ -21,7 +21,7 @@ LabelVerdict = Literal["passed", "rejected", "undecided"]
 
 
 # Lets a new version pass only if it is significantly more often right than the old one on labelled examples.
-class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
+class LabelGate(StrictStruct):
     min_labels: Annotated[int, Meta(ge=5, le=10**6)] = 50
     """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate
     tests for the first time.
@@ -34,7 +34,7 @@ class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class RolloutPolicy(StrictStruct):
     """How a new version is tried, and the gates that it must pass."""
 
     canary: Ratio = 0.1

@@ -13,7 +13,7 @@ from typing import Literal
 from msgspec import Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import Items, ItemsBy
+from fog_common.wire.types import Items, ItemsBy, StrictStruct
 
 Ids = Items[Id]
 SharingScope = bool | Literal["site", "fleet", "none"] | Ids
@@ -24,7 +24,7 @@ Statistic = Literal["class_counts", "rating", "own_model", "data_stats", "drift"
 """
 
 
-class NodeAllowList(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeAllowList(StrictStruct):
     """A set of nodes, given by site or by name. If both lists are empty, it allows nobody."""
 
     sites: Ids = ()
@@ -36,7 +36,7 @@ class NodeAllowList(Struct, frozen=True, forbid_unknown_fields=True):
         return node in self.nodes or site in self.sites
 
 
-class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+class RowPolicy(StrictStruct):
     """The nodes with which a node shares the rows of a data set. A list that is not set adds no restriction."""
 
     rows_to: NodeAllowList | None = None
@@ -53,7 +53,7 @@ class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
         return RowTerms(self.rows_to, self.rows_from, may_see_samples)
 
 
-class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
+class RowPolicies(RowPolicy):
     """A node's general policy for sharing rows, with overrides for single data sets."""
 
     datasets: ItemsBy[Id, RowPolicy] = {}
@@ -73,7 +73,7 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
+class RowTerms(RowPolicy):
     """The terms on which a node exchanges rows: its policy for the job's data set, and its right `see_samples`."""
 
     sees: bool = True

@@ -15,7 +15,17 @@ from msgspec import Meta, Struct
 from fog_common.ids import Id
 from fog_common.wire.data.evidence import HISTORY_S, Evidence
 from fog_common.wire.security.signatures import SealedEnvelope
-from fog_common.wire.types import CertificateBytes, Finite, Names, NonNegativeInt, Ratio, ShortBytes, ShortStr, Text
+from fog_common.wire.types import (
+    CertificateBytes,
+    Finite,
+    Names,
+    NonNegativeInt,
+    Ratio,
+    ShortBytes,
+    ShortStr,
+    StrictStruct,
+    Text,
+)
 
 MAX_EXAMPLES: Final = 24
 MAX_LABELS: Final = 100
@@ -98,7 +108,7 @@ class RelayedExamples(Struct, frozen=True):
 # -- what travels encrypted ----------------------------------------------------------------
 
 
-class ExampleLabel(Struct, frozen=True, forbid_unknown_fields=True):
+class ExampleLabel(StrictStruct):
     key: ShortStr
     label: Text
     replace: bool = False

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.files.modules import PUBLIC_KEY_PATTERN
 from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.types import StrictStruct
 
 MAX_PROJECT_BYTES: Final = 20_000_000
 MAX_PROJECT_FILES: Final = 2000
@@ -28,7 +29,7 @@ STRATEGY_NOT_ALLOWED: Final = "the job's strategy may not run on this node"
 """The start of the refusal of a node that lacks or distrusts the code. The coordinator then tries another node."""
 
 
-class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ShippedProject(StrictStruct, kw_only=True):
     """The value of `learner.shipped` or `strategy.shipped` in a submitted job.
 
     The model card, the metadata stored with the job's trained model, has it too.

@@ -8,11 +8,11 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.types import NonNegativeInt, Text
+from fog_common.wire.types import NonNegativeInt, StrictStruct, Text
 from fog_learning.job.sections import Count
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+class Plan(StrictStruct):
     round_steps: Count = 20
     """The number of optimiser steps in a round. Each step uses one batch from every slot."""
 

@@ -32,11 +32,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, Literal
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
+from fog_common.wire.types import StrictStruct
 from fog_learning.core.costs.demands import (
     BENCHMARK_MODEL_BLOCKS,
     ELEMENTWISE_FLOPS_PER_PARAMETER,
@@ -60,7 +61,7 @@ from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.trainer import MAX_UNDO_ROUNDS, TrainerOps
 
 
-class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class DistillPlan(StrictStruct, kw_only=True):
     variant: Literal["fd", "fedmd", "dsfl"] = "fd"
     """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on
     examples from `data.public`, and learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with

@@ -29,7 +29,7 @@ from fog_learning.protocols.star.requirements import requirements as star_requir
 from fog_learning.protocols.star.trainer import TrainerOps
 
 
-class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(StarSettings, kw_only=True):
     """The keys of the job file's `method` section for Ditto."""
 
     pull: NonNegative = 0.1

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from typing import Annotated, Final, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.types import RatioBelowOne
+from fog_common.wire.types import RatioBelowOne, StrictStruct
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import Count
@@ -22,7 +22,7 @@ WEIGHT_PASS_FLOPS: Final = 110
 """What a further micro-batch costs for each weight, in FLOPs of a forward pass. Measured with a ResNet-18 on one core."""
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+class Plan(StrictStruct):
     cut: int | str | Annotated[tuple[int | str, ...], Meta(min_length=1, max_length=MAX_CUTS)] = 1
     """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the
     front, or the name of its last block. In a list, each further entry begins a stage on another node. With `auto`,

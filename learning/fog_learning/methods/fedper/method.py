@@ -20,7 +20,7 @@ from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personalised
 
 
-class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(StarSettings, kw_only=True):
     """The keys of the job file's `method` section for FedPer."""
 
     head: tuple[BlockName, ...] = ()

@@ -6,12 +6,11 @@ that couples them.
 
 from __future__ import annotations
 
-from msgspec import Struct
-
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.sections import Count, NonNegative, Positive
 
 
-class MultiTaskPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class MultiTaskPlan(StrictStruct, kw_only=True):
     """Keys of the `method` section."""
 
     coupling: Positive = 0.1

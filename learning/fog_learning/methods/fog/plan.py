@@ -19,7 +19,7 @@ from fog_learning.protocols.offload.movement.descriptor import Movement, Plannin
 from fog_learning.protocols.tree.mode_choice import LinkCosts, Objective
 
 
-class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Plan(OptimizerSettings, omit_defaults=True):
     mode: Literal["vertical", "d2d", "auto"] = "auto"
     """How a cluster averages. With `vertical`, every member sends its update to the cluster head. With `d2d`, the
     members average among themselves by consensus, and the head fetches one result. `auto` chooses for each cluster and

@@ -10,16 +10,17 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
+from fog_common.wire.types import StrictStruct
 from fog_learning.core.op_table import op_from_function
 from fog_learning.methods.vertical.descriptor import vertical_method
 from fog_learning.methods.vertical.settings import JointSettings
 
 
-class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
+class JunctionLayer(StrictStruct):
     before: int | str = -1
     """The block that follows the junction layer, by name or by number from 0. `-1` is the last block. With `auto`,
     placement chooses the block from the speeds of nodes and links.
@@ -30,7 +31,7 @@ class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(JointSettings, kw_only=True):
     """Keys of the job file's `method` section."""
 
     junction: JunctionLayer = JunctionLayer()

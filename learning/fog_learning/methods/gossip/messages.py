@@ -24,6 +24,7 @@ from fog_common.wire.types import (
     PositiveRatio,
     Round,
     ShortStr,
+    StrictStruct,
     Text,
     WaitSeconds,
 )
@@ -35,7 +36,7 @@ MAX_SPOOLED_SKETCHES: Final = 32
 """Of the reports that a peer has spooled (retained for resending), how many of the newest keep their sketches."""
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Plan(StrictStruct, omit_defaults=True):
     local_steps: Count = 10
     """The number of optimiser steps between exchanges."""
     prox_mu: NonNegative = 0.0

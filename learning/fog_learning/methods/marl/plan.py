@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.types import PositiveRatio, Ratio
+from fog_common.wire.types import PositiveRatio, Ratio, StrictStruct
 from fog_learning.environments.settings import EnvironmentSettings, UavSettings, joint_spaces
 from fog_learning.environments.spaces import Spaces
 from fog_learning.job.sections import Count, JobFile
@@ -20,7 +20,7 @@ MAX_AGENTS: Final = 256
 MAX_EPISODES: Final = 1024
 
 
-class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
+class EpsilonSchedule(StrictStruct):
     """The chance of a random action (epsilon), which falls linearly."""
 
     first: Ratio = 1.0
@@ -35,7 +35,7 @@ class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
         return self.first + (self.last - self.first) * min(1.0, (round_number - 1) / (self.over * rounds))
 
 
-class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
+class MetaLearning(StrictStruct):
     """Reptile (Nichol et al. 2018). A trial learns one layout, and the initial weights then move towards its result."""
 
     rounds: Annotated[int, Meta(ge=2)]
@@ -46,7 +46,7 @@ class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
     """The fraction of the distance to a trial's final weights by which the initial weights move."""
 
 
-class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class TeamPlan(StrictStruct, kw_only=True):
     """Keys of the `method` section."""
 
     environment: EnvironmentSettings

@@ -41,7 +41,7 @@ from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
 
 
-class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(StarSettings, kw_only=True):
     """The inherited key `local_steps` sets the number of time intervals in a round."""
 
     movement: PlanningMethod | Movement = "optimal"

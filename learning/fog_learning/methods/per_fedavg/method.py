@@ -30,7 +30,7 @@ GRADIENTS_PER_STEP: Final = {"first_order": 2, "hessian_free": 4}
 """The number of gradients that one training step computes, for each value of `form`."""
 
 
-class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(StarSettings, kw_only=True):
     """The settings of Per-FedAvg. The outer learning rate (beta in the paper) is the job's `train.lr`."""
 
     adapt_lr: Positive = 0.05

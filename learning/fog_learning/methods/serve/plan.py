@@ -19,7 +19,7 @@ from fog_learning.serving.inference.op_table import AgreeBy
 from fog_learning.serving.inference.split_settings import CutKeys
 
 
-class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(CutKeys, kw_only=True):
     max_batch: Annotated[int, Meta(ge=1, le=65_536)] = DEFAULT_MAX_BATCH
     """The largest number of examples that are computed in one batch. A larger request is split. A node that is short of
     memory gets a lower limit.

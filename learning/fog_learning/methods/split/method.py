@@ -15,7 +15,7 @@ from fog_learning.methods.vertical.descriptor import vertical_method
 from fog_learning.methods.vertical.settings import JointSettings
 
 
-class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Plan(JointSettings, kw_only=True):
     """Keys of the job file's `method` section."""
 
     before: int | str = -1

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec import UNSET, Struct, UnsetType, to_builtins
+from msgspec import UNSET, UnsetType, to_builtins
 
 from fog_common.compat.backports import Self
 from fog_common.config import unknown_name_message
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
+from fog_common.wire.types import StrictStruct
 from fog_learning.core.costs.cut_codecs import CutCodec, check_cut_codec
 from fog_learning.core.method import AUTO, ModelFacts, Role, round_log_of
 from fog_learning.job.ineffective_keys import IneffectiveKeys
@@ -74,7 +75,7 @@ REFUSALS = {
 }
 
 
-class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
+class SourceRules(StrictStruct):
     """How the job treats sources that do not answer, and how often it measures their contributions."""
 
     wait_s: Positive = 30.0
@@ -89,7 +90,7 @@ class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
-class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class JointSettings(StrictStruct, kw_only=True):
     """Keys of the `method` section."""
 
     stages: list[BlockName] = []

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
-from fog_common.wire.types import Ratio
+from fog_common.wire.types import Ratio, StrictStruct
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Count, NonNegative, Positive
 from fog_learning.protocols.consensus.graphs import Graph, GraphKind, make_graph
 
 
-class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
+class Consensus(StrictStruct):
     """The settings by which the members of a cluster average among themselves."""
 
     graph: GraphKind = "full"

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.energy.hardware import LTE, WIFI
 from fog_common.wire.facts import NodeLink
+from fog_common.wire.types import StrictStruct
 from fog_learning.job.sections import NonNegative, Positive
 from fog_learning.protocols.consensus.graphs import Graph
 from fog_learning.protocols.tree.consensus_head import ConsensusLeader
@@ -26,7 +27,7 @@ DEFAULT_MODEL_BYTES: Final = 1_000_000
 """The size that is assumed for a model whose size is unknown."""
 
 
-class LinkCosts(Struct, frozen=True, forbid_unknown_fields=True):
+class LinkCosts(StrictStruct):
     """The link costs of the members of one cluster.
 
     The defaults are LTE and WiFi of fog_common.energy.hardware, which names their sources. Where the members' links are

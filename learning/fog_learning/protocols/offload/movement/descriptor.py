@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.errors import ConfigError
+from fog_common.wire.types import StrictStruct
 from fog_learning.core.method import PrimaryMetric
 from fog_learning.core.op_table import ops_named
 from fog_learning.job.ineffective_keys import IneffectiveKeys
@@ -24,7 +25,7 @@ PlanningMethod = Literal["none", "theorem3", "optimal"]
 """"theorem3" is the closed-form plan of Theorem 3 in Tu et al. 2020."""
 
 
-class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Movement(StrictStruct, kw_only=True):
     """The key `method.movement`. Giving only the value of `way` leaves the other keys at their defaults."""
 
     way: PlanningMethod = "optimal"
