@@ -20,7 +20,6 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.models.forked_rng import forked_rng
 from fog_learning.training.job_warnings import warn
 
 DRY_RUN_BATCHES: Final = 2
@@ -62,7 +61,7 @@ def _count_ready_batches(loader: Any) -> int | None:
     if length is None:
         return None
     if loader not in _counted or _counted[loader][0] != length:
-        with forked_rng():  # each pass draws a seed
+        with torch.random.fork_rng(devices=[]):  # each pass draws a seed
             _counted[loader] = length, _sum_batch_sizes(loader, length)
     return _counted[loader][1]
 
