@@ -68,8 +68,6 @@ KEEPALIVE_S: Final = 22.0
 
 
 class Fault(StrictStruct):
-    """One fault."""
-
     at: Annotated[float, Meta(ge=0)]
     """When the fault happens, in seconds after the job was submitted."""
     kind: FaultKind

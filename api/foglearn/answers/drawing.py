@@ -95,8 +95,6 @@ _GOLDEN_RATIO: Final = 0.618034
 
 
 class Mark(NamedTuple):
-    """One box to draw."""
-
     name: str
     class_number: int
     """Chooses the colour, and stands in for a name that no font can write."""

@@ -236,7 +236,6 @@ class MqttConnection:
 
     @property
     def closed_by_broker(self) -> bool:
-        """Whether the broker closed the connection."""
         return self._client.closed_by_broker
 
     def _create_client(self) -> PahoClient:

@@ -91,7 +91,6 @@ class RunPool:
     def results(
         self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]
     ) -> Iterator[tuple[str, RunResult]]:
-        """See Pool."""
         waiting = deque(calls)
         idle_processes = list(range(len(self._fractions)))
         retried = set[str]()

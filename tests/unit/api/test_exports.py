@@ -373,6 +373,26 @@ def test_training_knows_the_marks_in_a_part_that_lies_within_an_outage(tmp_path,
     assert values[~np.isnan(values)].tolist() == [value(at, "FT1") for at in range(MINUTES) if at not in outage]
 
 
+def test_a_quantity_that_the_first_part_lacks_is_learned(tmp_path, monkeypatch):
+    monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
+    lines = long_lines(lambda time, tag, reading, ok: f"{time},{tag},{reading}")
+    files = [tmp_path / "a.csv", tmp_path / "b.csv"]
+    for file, part in zip(files, ([line for line in lines[:180] if "FT1" not in line], lines[180:]), strict=True):
+        file.write_text("\n".join(["time,tag,value", *part, ""]))
+    reader = MachineReader(files, LoadOptions(labelled=False, windows=Windowing(10, 1, "time")))
+    *_, last = reader.groups()
+    assert dict(zip(reader.features, last.values[-1], strict=True)) == {tag: value(MINUTES - 1, tag) for tag in LEVELS}
+
+
+def test_the_status_of_opc_hides_the_readings_of_any_sensor(tmp_path):
+    lines = [
+        f"{START + timedelta(minutes=at)},{value(at, 'FT1')},{'Bad' if at in OUTAGE else 'Good'}"
+        for at in range(MINUTES)
+    ]
+    for columns in trained_and_replayed(write(tmp_path, "time,tank,tank_quality", lines)):
+        assert np.flatnonzero(columns.features["tank"].missing).tolist() == [*OUTAGE]
+
+
 def test_a_few_dropouts_leave_a_series_a_series(tmp_path):
     minutes = [at for at in range(MINUTES) if not 100 <= at < 160 or at % 12 < 4]
     file = write(tmp_path, "time,a", [f"{START + timedelta(minutes=at)},{value(at, 'FT1')}" for at in minutes])

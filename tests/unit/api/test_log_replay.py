@@ -152,6 +152,14 @@ def test_small_parts_give_what_the_whole_log_gives(models, tmp_path, in_small_pa
     assert report_in_parts == report
 
 
+def test_a_row_of_totals_is_no_reading_of_a_long_log(models, tmp_path, in_small_parts):
+    log = pump(cycling(ROWS)).drop(columns="time")
+    pd.concat([log, log.sum().to_frame().T]).to_csv(file := tmp_path / "a.csv", index=False)
+    in_small_parts()
+    with pytest.raises(DataError, match="totals"):
+        replayed(models["untimed"], file)
+
+
 def test_a_shuffled_log_gets_the_alarms_of_the_ordered_one_and_shows_its_progress(models, tmp_path, in_small_parts):
     troubled().to_csv(ordered := tmp_path / "a.csv", index=False)
     troubled().astype({"time": str}).sample(frac=1, random_state=0).to_parquet(

@@ -36,7 +36,6 @@ CLOUD: Final = "cloud"
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    """Run the experiment."""
     if sys.platform != "linux":
         raise ConfigError("fcddt-memory reads the peak memory of processes from /proc, which only Linux has")
     setup = vgg_setup(find_cifar(settings))

@@ -31,7 +31,6 @@ CPU_QUICK_TEST_IMAGES = 500
 
 
 def run(settings: ExperimentSettings) -> ExperimentOutcome:
-    """Run the experiment."""
     dataset_name = find_cifar(settings)
     image_count = count_training_rows(dataset_name, settings)
     vgg = vgg_setup(dataset_name, settings.quick, has_gpu())

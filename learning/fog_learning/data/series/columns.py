@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
@@ -19,6 +19,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.name_words import may_mark_faults, names_series, names_time, split_words
 from fog_common.wire.data.recorded_tables import resolve_names
 from fog_common.wire.data.windows import Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key, normalise_label
 from fog_learning.data.series import long_table
@@ -54,7 +55,6 @@ from fog_learning.data.tables.long_layout import value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
 from fog_learning.data.tables.reader.field_values import BOOLEANS
 
-Array = np.ndarray[Any, Any]
 Purpose = Literal["training", "testing", "prediction"]
 
 

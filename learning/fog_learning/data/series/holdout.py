@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any
 
 import numpy as np
 
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, Dataset
-
-Array = np.ndarray[Any, Any]
 
 
 def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array]:

@@ -11,20 +11,19 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError
 from fog_learning.data.series.column_matching import are_numbered, split_tags
 from fog_learning.data.series.quality import MAX_MARKS, bad_readings, names_quality
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.field_values import BOOLEANS, detect_decimal_marks, parse_number
-
-Array = np.ndarray[Any, Any]
 
 MAX_REPEATED_SHARE: Final = 0.05
 _MAX_COLUMNS: Final = 32

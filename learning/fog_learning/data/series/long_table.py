@@ -8,13 +8,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.readings import is_bad_mark
 from fog_common.wire.data.recorded_tables import is_recorded_table, resolve_names
 from fog_common.wire.data.windows import Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
 from fog_learning.data.series.layout import LongLayout, joined, names_tags, split_by, varies_within
@@ -31,8 +32,6 @@ from fog_learning.data.tables.reader.field_values import (
     is_typed_value,
     parse_number,
 )
-
-Array = np.ndarray[Any, Any]
 
 MAX_QUANTITIES: Final = 10_000
 _TYPED_VALUES: Final = re.compile(r"(?i)(int|float|double|bool|num)\w*value")

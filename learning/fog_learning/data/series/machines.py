@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from fog_common.disclosure import public
 from fog_common.wire.data.name_words import names_recordings, split_words
 from fog_common.wire.data.recorded_tables import is_recorded_table, machine_of_series
 from fog_common.wire.data.windows import Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.series.columns import NoUsableRowsError, Purpose, SeriesColumns, open_series, read_open_series
@@ -23,8 +24,6 @@ from fog_learning.data.series.quality import MAX_MARKS, MarkTallies
 from fog_learning.data.tables.dataset import table_conventions
 from fog_learning.data.tables.long_layout import quantity_columns
 from fog_learning.data.tables.reader import TableFiles
-
-Array = np.ndarray[Any, Any]
 
 MAX_DISORDER: Final = 0.01
 """The share of a log's rows that may be out of order."""
@@ -89,7 +88,7 @@ def rows_by_group(columns: SeriesColumns, features: Sequence[str]) -> Iterator[G
 
 
 class MachineReader:
-    """Reads a table for training. `first` is its first part, which settles the features and the period."""
+    """Reads a table for training. `first` is its first part, which settles the period."""
 
     def __init__(self, files: Sequence[Path], options: LoadOptions) -> None:
         assert options.windows is not None
@@ -97,15 +96,17 @@ class MachineReader:
         is_in_parts = source.is_large() and _is_log(source, options)
         self._parts = source.parts() if is_in_parts else iter([source])
         self._read = partial(read_open_series, keeps_missing=True, tallies=(tallies := MarkTallies()))
-        if is_in_parts and _may_have_marks(source, options.windows):
+        sampled: Collection[str] = ()
+        if is_in_parts and _needs_sample(source, options.windows):
             with suppress(DataError):  # a part will show the fault
                 sample, rows = source.sample()
-                self._read(sample, options, options.windows, "training")
+                columns = self._read(sample, options, options.windows, "training")
+                sampled = columns.features if columns.windowing.quantity else ()
                 tallies.scale_to(rows)
         self.first = self._next_part(options, options.windows, "training")
         self.later_warnings: list[str] = []
         """Those of the further parts, once `groups` has read them."""
-        self.features = options.features or tuple(self.first.features)
+        self.features = options.features or tuple(sorted({*self.first.features, *sampled}, key=natural_sort_key))
         self.conventions = table_conventions(filter(None, [self.first.time]), options)
         self._options = replace(options, features=self.features, conventions=self.conventions)
 
@@ -139,10 +140,12 @@ class MachineReader:
         raise failure
 
 
-def _may_have_marks(source: TableFiles, windowing: Windowing) -> bool:
-    naming = (windowing.group, *(windowing.quantity or quantity_columns(source.names)[:1]))
-    others = [position for position, name in enumerate(source.names) if name not in naming]
-    return not is_recorded_table(source.names) and any(len({*each}) <= MAX_MARKS for each in source.first_texts(others))
+def _needs_sample(source: TableFiles, windowing: Windowing) -> bool:
+    """Whether a column may name the quantities or mark bad readings, which the first part need not show in full."""
+    others = [position for position, name in enumerate(source.names) if name != windowing.group]
+    has_few_values = any(len({*each}) <= MAX_MARKS for each in source.first_texts(others))
+    is_long = bool(windowing.quantity or quantity_columns(source.names))
+    return (has_few_values or is_long) and not is_recorded_table(source.names)
 
 
 def _is_log(source: TableFiles, options: LoadOptions) -> bool:

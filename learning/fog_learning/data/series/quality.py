@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
@@ -19,9 +19,9 @@ from fog_common.wire.data.name_words import (
     suggests_setting,
 )
 from fog_common.wire.data.readings import FLAG_KEYS, OPC_DA_GOOD, is_bad_mark
+from fog_learning.array_type import Array
 from fog_learning.data.tables.reader import Column
 
-Array = np.ndarray[Any, Any]
 Mark = str | int
 
 MAX_MARKS: Final = 20
@@ -147,7 +147,10 @@ def bad_wide_readings(
     own = [tallies[key] for key in keys]
     is_bad = np.logical_or.reduce([_bad_marks(name, tally) for tally in own])
     words, found = split_words(name), [*own[0]]
-    is_of_sensor = len(marked) > 1 or suggests_measurement(words) or not FLAG_KEYS.isdisjoint(words.split())
+    has_opc_status = any(is_bad_mark("status", mark) for mark in found if mark != "bad")
+    is_of_sensor = (
+        has_opc_status or len(marked) > 1 or suggests_measurement(words) or bool(FLAG_KEYS & {*words.split()})
+    )
     is_attached = is_of_sensor and _stem(name) != "" and not _stem(name).isdigit()
     codes = [mark for mark in found if type(mark) is int]
     is_opc_da = OPC_DA_GOOD in codes and (names_quality(name) or _OPC_DA_CODES.issuperset(codes))

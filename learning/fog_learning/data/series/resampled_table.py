@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
@@ -23,8 +24,6 @@ from fog_learning.data.series.timeline import (
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
-
-Array = np.ndarray[Any, Any]
 
 MAX_RESAMPLED_ROWS: Final = 20_000_000
 _STUCK_INTERVALS: Final = 100

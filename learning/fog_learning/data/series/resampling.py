@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil, inf, isnan, nan
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
-Array = np.ndarray[Any, Any]
+from fog_learning.array_type import Array
 
 _TOLERANCE: Final = 1e-3
 """A time that is late by this share of a period still counts as punctual, since timestamps are rounded."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
@@ -12,14 +12,13 @@ from fog_common.wire.data.conventions import TableConventions, common_convention
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.base import AmbiguousDataError, LoadOptions
 from fog_learning.data.series.timeline import DAY_S, HOUR_S, measure_period
 from fog_learning.data.tables.reader import Column, TableFiles
 from fog_learning.data.tables.reader.digit_times import parse_digit_times, possible_digit_format
 from fog_learning.data.tables.reader.field_values import is_missing
 from fog_learning.data.tables.reader.times import is_clock, is_date, is_time, parse_timestamp_as
-
-Array = np.ndarray[Any, Any]
 
 _SPREADSHEET_DAYS: Final = (36_526, 54_789)
 """The numbers that spreadsheets give to the days from 2000 to 2050."""

@@ -7,6 +7,7 @@ first ones depend on: the last of each series, and for resampling the latest rea
 from __future__ import annotations
 
 import pickle
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
@@ -20,9 +21,10 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.series.columns import SeriesColumns, read_open_series
-from fog_learning.data.series.machines import Array, GroupRows, rows_by_group
+from fog_learning.data.series.machines import GroupRows, rows_by_group
 from fog_learning.data.series.quality import MAX_MARKS, MarkTallies
 from fog_learning.data.series.resampling import RHYTHM_READINGS
 from fog_learning.data.series.time_column import numbers_as_times
@@ -142,6 +144,8 @@ def time_slices(
         settled = read(sample, options, windowing)
         tallies.scale_to(total)
         windowing, conventions = settled.windowing, options.conventions or TableConventions()
+        for part in () if windowing.time else deque(source.parts(), 1):  # refuses a last row of totals
+            part.read(dict.fromkeys(_positions(source, options.features)), conventions)
         times_of = partial(_times, windowing=windowing, conventions=conventions) if windowing.time else None
         order = _TimeOrder(texts, shelf, times_of, max(1, size // 64))
         naming = _positions(source, (windowing.group, *windowing.quantity))

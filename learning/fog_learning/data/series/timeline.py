@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import floor, log10
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from fog_common.disclosure import Problem
 from fog_common.wire.data.windows import GAP_PERIODS, MAX_PERIOD_RATIO, Windowing, is_same_rate
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.counters import oldest_first
 from fog_learning.data.tables.reader import Column, Table
-
-Array = np.ndarray[Any, Any]
 
 HOUR_S: Final = 3600
 DAY_S: Final = 86_400

@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.text import format_list
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory, smallest_float_dtype
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.labels import Labels, encode_labels, normalise_label
@@ -31,8 +32,6 @@ from fog_learning.data.tables.prediction import PredictionInputs
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import HOLDOUT_FRACTION, list_visible
 from fog_learning.job.table_format import TableFormat
-
-Array = np.ndarray[Any, Any]
 
 MAX_WINDOW_VALUES: Final = 1 << 28
 """The limit on the values in all windows of a table, which is 1 GiB in float32. Each window copies its rows."""

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import sqrt
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
@@ -24,14 +24,13 @@ from fog_common.wire.data.data_stats import (
     DatasetSummary,
 )
 from fog_common.wire.types import MAX_ITEMS
+from fog_learning.array_type import Array
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.rounding import rounded_moments
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_table_columns
 from fog_learning.data.tables.reader import TABLE_SUFFIXES, Column
 from fog_learning.job.table_format import TableFormat
-
-Array = np.ndarray[Any, Any]
 
 MAX_LIKELY_CLASSES: Final = 100
 """An integer column with at most this many distinct values may hold classes."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
@@ -11,13 +11,12 @@ from msgspec.structs import replace
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
 from fog_common.wire.data.name_words import names_time, split_words
 from fog_common.wire.data.table_patterns import ColumnRole, TablePatterns
+from fog_learning.array_type import Array
 from fog_learning.data.stats.series_pattern import find_series
 from fog_learning.data.stats.source import DatasetColumns
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.counters import find_counters, sinks
 from fog_learning.data.tables.reader import Column
-
-Array = np.ndarray[Any, Any]
 
 SAMPLE_ROWS: Final = 20_000
 MAX_NUMBERED_CATEGORIES: Final = 20

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
@@ -15,6 +15,7 @@ from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
 from fog_common.wire.types import MAX_ITEMS
+from fog_learning.array_type import Array
 from fog_learning.data.series.column_matching import split_tags
 from fog_learning.data.series.layout import (
     as_numbers,
@@ -33,8 +34,6 @@ from fog_learning.data.series.timeline import DAY_S, HOUR_S, undo_clock_changes
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
 from fog_learning.data.tables.counters import counting_features, oldest_first
 from fog_learning.data.tables.reader import Column, Table
-
-Array = np.ndarray[Any, Any]
 
 MAX_EXAMINED_ROWS: Final = 200_000
 MAX_EXAMINED_SIGNALS: Final = 32

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.name_words import split_words, suggests_measurement
+from fog_learning.array_type import Array
 from fog_learning.data.tables.reader.table import Column
-
-Array = np.ndarray[Any, Any]
 
 _MIN_ROWS: Final = 12
 _SCREENED_ROWS: Final = 128

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
@@ -20,6 +20,7 @@ from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_common.wire.data.name_words import names_time, split_words
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import FLOAT32_MAX, float32_problem, smallest_float_dtype
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
@@ -41,8 +42,6 @@ from fog_learning.data.tables.reader import Column, Table, TableFiles, open_tabl
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
 from fog_learning.data.train_test import LabelledRows, assemble_dataset
 from fog_learning.job.table_format import TableFormat
-
-Array = np.ndarray[Any, Any]
 
 
 def check_no_missing(table: Table, position: int, name: str) -> None:

@@ -13,11 +13,10 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.tables.columns import UNSCALED_KINDS
 from fog_learning.data.tables.reader.table import Column
-
-Array = np.ndarray[Any, Any]
 
 BLOCK_VALUES: Final = 1 << 20
 """How many encoded values are made at a time, so that no temporary copy of the entire table is needed."""

@@ -8,15 +8,14 @@ where other columns show that the machine was in another state.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
+from fog_learning.array_type import Array
 from fog_learning.data.arrays import FLOAT32_MAX
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.reader.table import Column
-
-Array = np.ndarray[Any, Any]
 
 _CLEAR_CODES: Final = (
     *("-999", "-9999", "-99999", "-999999", "-9999999", "9999", "99999", "999999", "9999999"),

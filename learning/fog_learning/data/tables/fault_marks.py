@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from fog_common.wire.data.name_words import NO_MARKS, faulty_values, is_fault_mark, may_mark_faults, split_words
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.reader import Column, TableFiles
 from fog_learning.data.tables.reader.field_values import is_number
-
-Array = np.ndarray[Any, Any]
 
 _MAX_MARKS: Final = 20
 """A column whose first rows have more different values is not read."""

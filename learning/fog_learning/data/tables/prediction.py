@@ -10,12 +10,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
+from fog_learning.array_type import Array
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.tables.column_roles import (
@@ -30,8 +30,6 @@ from fog_learning.data.tables.dataset import check_numeric_column, column_texts,
 from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS, is_missing_word
-
-Array = np.ndarray[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)

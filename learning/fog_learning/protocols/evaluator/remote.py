@@ -177,7 +177,6 @@ class RemoteEvaluation(Struct):
         return True
 
     def _send_oldest_request(self) -> list[Command]:
-        """Send the oldest request."""
         return [Send(EVALUATOR, self.requests[0], latest=True)] if self.evaluator_is_live and self.requests else []
 
     def _finish_request(self, request: EvaluationRequest, metrics: Metrics, reason: str) -> OpCompleted:

@@ -101,7 +101,6 @@ class StragglerBackoff(Struct, omit_defaults=True):
     previous_round_s: float = field(default=0.0, name="previous_s")
 
     def __contains__(self, task: object) -> bool:
-        """Whether the member is in backoff."""
         return task in self.stragglers and self.stragglers[str(task)].base_backoff_s is not None
 
     def in_backoff(self, tasks: Collection[str]) -> list[str]:

@@ -232,7 +232,6 @@ class SecureServerChannel(Struct):
 
     @staticmethod
     def can_handle(event: Event) -> bool:
-        """Whether the event is one for `handle`."""
         if isinstance(event, Delivered):
             return isinstance(event.message, Answer)
         return isinstance(event, OpCompleted | OpFailed) and event.tag[0] == "secure"

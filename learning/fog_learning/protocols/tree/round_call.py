@@ -164,7 +164,6 @@ class CallState(Struct):
         return template
 
     def call_for(self, name: str) -> Call:
-        """Return the Call for one member."""
         assert self.weights is not None
         return Call(
             self.round_number,

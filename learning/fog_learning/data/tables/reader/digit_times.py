@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
+from fog_learning.array_type import Array
 from fog_learning.data.tables.reader.times import parse_timestamp_as
-
-Array = np.ndarray[Any, Any]
 
 _FORMAT_BY_DIGITS: Final = {8: "%Y%m%d", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
 _MIN_DISTINCT_HOURS: Final = 25

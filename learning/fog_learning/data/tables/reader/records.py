@@ -39,8 +39,6 @@ _MAX_KEY_PREFIX_CHARS: Final = 500
 
 
 class ParquetSource(TableSource):
-    """A Parquet file."""
-
     row_unit = "row"
 
     def __init__(self, file: Path) -> None:
