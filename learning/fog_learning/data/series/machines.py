@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -96,17 +96,19 @@ class MachineReader:
         is_in_parts = source.is_large() and _is_log(source, options)
         self._parts = source.parts() if is_in_parts else iter([source])
         self._read = partial(read_open_series, keeps_missing=True, tallies=(tallies := MarkTallies()))
-        sampled: Collection[str] = ()
+        sampled = None
         if is_in_parts and _needs_sample(source, options.windows):
             with suppress(DataError):  # a part will show the fault
                 sample, rows = source.sample()
-                columns = self._read(sample, options, options.windows, "training")
-                sampled = columns.features if columns.windowing.quantity else ()
+                sampled = self._read(sample, options, options.windows, "training")
                 tallies.scale_to(rows)
         self.first = self._next_part(options, options.windows, "training")
+        features = {*self.first.features}
+        if sampled and sampled.windowing.quantity and not features >= {*sampled.features}:
+            self.first, features = replace(self.first, notes=sampled.notes), features | {*sampled.features}
         self.later_warnings: list[str] = []
         """Those of the further parts, once `groups` has read them."""
-        self.features = options.features or tuple(sorted({*self.first.features, *sampled}, key=natural_sort_key))
+        self.features = options.features or tuple(sorted(features, key=natural_sort_key))
         self.conventions = table_conventions(filter(None, [self.first.time]), options)
         self._options = replace(options, features=self.features, conventions=self.conventions)
 
