@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import ON_MAINS, EnergyReader
+from fog_common.energy.reader import ON_MAINS, Sensor
 from fog_common.system.sysfs import read_int, read_string
 
 GAUGE_STUCK_TIMEOUT_S: Final = 600.0
@@ -15,7 +15,7 @@ GAUGE_STUCK_TIMEOUT_S: Final = 600.0
 JOULES_PER_MICROAMP_HOUR_MICROVOLT: Final = 3600e-12
 
 
-class Battery(EnergyReader):
+class Battery(Sensor):
     """Reads the energy that a battery has supplied while discharging. While it charges, the energy is unknown.
 
     If the gauge reports charge, the energy is the drop in charge times the mean voltage during that drop. Voltage times

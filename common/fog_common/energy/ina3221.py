@@ -7,14 +7,14 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import PowerIntegrator
+from fog_common.energy.reader import PowerIntegrator, Sensor
 from fog_common.system.sysfs import read_int, read_string, scaled_product
 
 TOTAL_RAILS: Final = ("VDD_IN", "POM_5V_IN")
 """The labels of the rail that supplies the entire board. The other rails are parts of it, so they are not added."""
 
 
-class Ina3221(PowerIntegrator):
+class Ina3221(PowerIntegrator, Sensor):
     """Reads the board's total rail from hwmon, where JetPack 5 and later expose it. AGX boards have no such rail."""
 
     name = "ina3221"

@@ -17,7 +17,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import EnergyReader, NoReading, PowerIntegrator
+from fog_common.energy.reader import NoReading, PowerIntegrator, Sensor
 from fog_common.system.board import has_nvidia_driver
 from fog_common.system.child_process import child_environment
 
@@ -29,7 +29,7 @@ RETRY_EVERY: Final = 12
 UNKNOWN: Final = "unknown"
 
 
-class Nvml(EnergyReader):
+class Nvml(Sensor):
     """Reads all GPUs of the node through the child process.
 
     The parent writes a line with the time. The child answers with a line that has the joules since its start, or

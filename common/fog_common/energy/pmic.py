@@ -14,7 +14,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig, PmicFit
-from fog_common.energy.reader import NoReading, PowerIntegrator
+from fog_common.energy.reader import NoReading, PowerIntegrator, Sensor
 from fog_common.system.board import is_pi5
 
 _RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
@@ -22,7 +22,7 @@ RETRY_EVERY: Final = 12
 """If `vcgencmd` keeps failing, it is run only once in this many readings."""
 
 
-class Pmic(PowerIntegrator):
+class Pmic(PowerIntegrator, Sensor):
     """Sums the power of the PMIC's rails. After repeated failures it tries only occasionally.
 
     The chip does not see all consumers, so a linear fit (`PmicFit`) corrects the sum, and the result is labelled

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import EnergyReader
+from fog_common.energy.reader import Sensor
 from fog_common.system.sysfs import read_int, read_string
 
 
-class Rapl(EnergyReader):
+class Rapl(Sensor):
     """Sums the counters of processor packages and DRAM in /sys/class/powercap.
 
     The counters wrap around at `max_energy_range_uj`. Only root may read them, unless access has been granted.
