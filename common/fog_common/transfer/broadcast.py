@@ -14,6 +14,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from msgspec import Struct, field
+
 from fog_common.transfer.frame_sizes import window_frames
 from fog_common.transfer.number_sets import set_bits
 from fog_common.transfer.outgoing import BlobFlow, MessageId, OutgoingBlob, OutgoingMessage
@@ -29,20 +31,17 @@ LagFunction = Callable[[str], int | None]
 """Returns the number of frames by which a peer is behind, or None if the peer does not count towards the quorum."""
 
 
-class QuorumPacer:
+class QuorumPacer(Struct, eq=False):
     """Holds back the next frame of a broadcast until a quorum of the peers has caught up.
 
     While a frame waits, only the peers whose state has changed are examined again (`recheck`), so an Ack costs the same
     in a group of any size.
     """
 
-    __slots__ = ("_caught_up", "_counted", "_window")
-
-    def __init__(self) -> None:
-        self._counted: set[str] = set()
-        """The peers that count towards the quorum. It is empty unless a frame is waiting."""
-        self._caught_up: set[str] = set()
-        self._window = 0
+    _counted: set[str] = set()
+    """The peers that count towards the quorum. It is empty unless a frame is waiting."""
+    _caught_up: set[str] = set()
+    _window: int = 0
 
     def is_blocked(self, window: int) -> bool:
         """Whether the last call of `allows` held a frame back, and the quorum is still behind."""
@@ -85,22 +84,19 @@ LOSS_GATHER_FRACTION: Final = 0.125
 """How long loss reports are collected before repairs are planned, as a fraction of the timeout for a silent peer."""
 
 
-class BroadcastPass:
+class BroadcastPass(Struct, eq=False):
     """The broadcast of one blob.
 
     First every chunk is published once, in order. Then the chunks that many peers have lost are published again from
     `repair_queue`. `flows` holds the transfer state of each peer that this pass serves.
     """
 
-    __slots__ = ("_pacer", "blob", "broadcast", "flows", "next_index", "repair_queue")
-
-    def __init__(self, broadcast: OutgoingBroadcast, blob: OutgoingBlob) -> None:
-        self.broadcast = broadcast
-        self.blob = blob
-        self.flows: dict[str, BlobFlow] = {}
-        self.next_index = 0
-        self.repair_queue: deque[int] = deque()
-        self._pacer = QuorumPacer()
+    broadcast: OutgoingBroadcast
+    blob: OutgoingBlob
+    flows: dict[str, BlobFlow] = {}
+    next_index: int = 0
+    repair_queue: deque[int] = field(default_factory=deque)
+    _pacer: QuorumPacer = field(default_factory=QuorumPacer)
 
     @property
     def all_sent(self) -> bool:
@@ -213,51 +209,31 @@ class BroadcastPass:
         return rebroadcast_mask.bit_count()
 
 
-class OutgoingBroadcast:
+class OutgoingBroadcast(Struct, eq=False):
     """A message on its way to a group of peers.
 
     The connection to each member holds an `OutgoingMessage` with the same id. A member leaves when its message is
     acknowledged, refused or cancelled, and the broadcast ends with its last member.
     """
 
-    __slots__ = (
-        "_pacer",
-        "has_losses",
-        "id",
-        "initial_member_count",
-        "inline",
-        "members",
-        "offer_due",
-        "passes",
-        "peers_missing_offer",
-        "repair_at",
-        "topic",
-        "use",
-    )
-
-    def __init__(self, id_: MessageId, topic: str, use: ByteUse, member_count: int, inline: bool) -> None:
-        """Create a broadcast that has no members yet.
-
-        `use` is the category under which the bytes are counted.
-        `member_count` is the initial size of the group. It decides whether a lost frame is worth broadcasting again,
-        because the members that have left still receive every broadcast.
-        """
-        self.initial_member_count = member_count
-        self.id = id_
-        self.topic = topic
-        self.use = use
-        self.members: dict[str, OutgoingMessage] = {}
-        self.peers_missing_offer: dict[str, None] = {}
-        """The peers that need the message's offer again."""
-        self.passes: list[BroadcastPass] = []
-        self.offer_due = True
-        self.inline = inline
-        """Whether the blobs are small enough to travel inside the offer."""
-        self.has_losses = False
-        """Whether a loss has been reported, so that the sender soon calls `plan_repairs`."""
-        self.repair_at: float | None = None
-        """The time at which the sender will call `plan_repairs`."""
-        self._pacer = QuorumPacer()
+    id: MessageId
+    topic: str
+    use: ByteUse
+    """The category under which the bytes are counted."""
+    initial_member_count: int
+    """It decides whether a lost frame is worth broadcasting again, because members that have left still receive it."""
+    inline: bool
+    """Whether the blobs are small enough to travel inside the offer."""
+    members: dict[str, OutgoingMessage] = {}
+    peers_missing_offer: dict[str, None] = {}
+    """The peers that need the message's offer again."""
+    passes: list[BroadcastPass] = []
+    offer_due: bool = True
+    has_losses: bool = False
+    """Whether a loss has been reported, so that the sender soon calls `plan_repairs`."""
+    repair_at: float | None = None
+    """The time at which the sender will call `plan_repairs`."""
+    _pacer: QuorumPacer = field(default_factory=QuorumPacer)
 
     def record_missing_offer(self, peer: str) -> None:
         self.peers_missing_offer[peer] = None

@@ -16,6 +16,7 @@ monotonic clock.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from typing import Final
 
@@ -39,7 +40,7 @@ from fog_common.transfer.messages import (
     TransferLimits,
     TransferProgress,
 )
-from fog_common.transfer.outbox import no_lag
+from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import BlobFlow
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
@@ -126,14 +127,6 @@ overtaken.
 """
 
 
-def _no_address(node: str) -> Address | None:
-    return None
-
-
-def _always_store(node: str, offer: Offer) -> BlobPurpose:
-    return "store"
-
-
 class Endpoint:
     """Sends and receives the messages of one host.
 
@@ -171,7 +164,7 @@ class Endpoint:
         incarnation: int,
         blobs: Blobs,
         limits: TransferLimits = TransferLimits(),
-        address_of: Callable[[str], Address | None] = _no_address,
+        address_of: Callable[[str], Address | None] = lambda node: None,
         sealer: Sealer | None = None,
         space: LargeBlobSpace | None = None,
     ) -> None:
@@ -197,11 +190,11 @@ class Endpoint:
         self.fleet = fleet
         self.job = job
         self.address_of = address_of
-        self.purpose_of: Callable[[str, Offer], BlobPurpose] = _always_store
+        self.purpose_of: Callable[[str, Offer], BlobPurpose] = lambda node, offer: "store"
         """Given the sending node and its offer, says what the large blobs are for, so that `space` can place them."""
         self._space = space
         self.limits = limits
-        self.counters: dict[str, int] = {}
+        self.counters = Counter[str]()
         """Counts of events.
 
         The keys are repaired_chunks, repeated_letters (offers sent again), casts_repaired (frames broadcast again),
@@ -212,19 +205,23 @@ class Endpoint:
         """The number of dropped frames for each reason."""
         self.rejected_by_node: dict[str, int] = {}
         """The number of dropped frames for each of the first MAX_COUNTED_NODES senders, without BENIGN_DROP_REASONS."""
-        self._sender = Sender(incarnation, blobs, limits, self.counters, self._route_to)
-        self._outbox = self._sender.outbox
+        self._outbox = Outbox(blobs, limits, self.counters, incarnation, self._route_to)
+        self._sender = Sender(self._outbox)
         self._receiver = Receiver(
             incarnation, blobs, limits, self.counters, self._reject, self._route_to, self._address, space, self._purpose
         )
         self._unknown_senders = UnknownSenderBuffer()
         self._now = 0.0
-        self._online = True
 
     # -- sending ---------------------------------------------------------------------------
 
     def set_header(
-        self, now: float, view: int, root_safe_label: int, rollbacks: int = 0, lag_of: Callable[[str], int] = no_lag
+        self,
+        now: float,
+        view: int,
+        root_safe_label: int,
+        rollbacks: int = 0,
+        lag_of: Callable[[str], int] = lambda _: 0,
     ) -> None:
         """Set the header fields of all future offers, which the receiving hosts interpret.
 
@@ -373,7 +370,6 @@ class Endpoint:
         `senders` names further hosts to notify, whose very first message may have been lost.
         """
         self._now = now
-        self._online = True
         if self._sealer is not None:
             # Each connection gets a new salt, and so a new derived key.
             self._sealer.renew_salt()
@@ -383,8 +379,7 @@ class Endpoint:
     def disconnected(self, now: float) -> None:
         """Stop publishing frames until `connected` is called."""
         self._now = now
-        self._online = False
-        self._sender.disconnected()
+        self._sender.online = False
 
     def on_frame(self, now: float, route: Route, payload: Payload) -> str | None:
         """Handle any payload from the bus. This never raises.
@@ -458,7 +453,7 @@ class Endpoint:
 
         It is the current time if `take` has work to do.
         """
-        if self._sender.busy or (self._online and self._receiver.acks.due):
+        if self._sender.busy or (self._sender.online and self._receiver.acks.due):
             return self._now
         earliest = min(self._sender.next_timer(), self._receiver.next_timer(), self._unopened.drop_at)
         return earliest if earliest < math.inf else None
@@ -473,11 +468,10 @@ class Endpoint:
 
     def take(self) -> list[EndpointOutput]:
         """Return the outputs since the last call, in order."""
-        if self._online:
+        if self._sender.online:
             self._receiver.acknowledge()
             self._sender.send_frames(self._now)
-        outputs = self._receiver.outputs
-        self._receiver.outputs = []
+        outputs = self.take_arrivals()
         if self._outbox.outputs:
             outputs += self._outbox.outputs
             self._outbox.outputs = []

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.buffers import is_large
 from fog_common.grouping import drop_oldest
@@ -57,7 +57,7 @@ A large model is therefore never held twice.
 """
 
 
-class ResumableBlobs:
+class ResumableBlobs(Struct, eq=False):
     """The partial and complete blobs from one peer that no message is waiting for.
 
     A partly received one is a `BlobAssembly`, and a complete one is a memoryview. Nothing here expires with time,
@@ -65,13 +65,10 @@ class ResumableBlobs:
     blobs.
     """
 
-    __slots__ = ("_entries", "_next_eviction_bytes", "_received_bytes")
-
-    def __init__(self) -> None:
-        self._entries: dict[str, tuple[BlobAssembly | memoryview, int]] = {}
-        """For each digest, the blob and the value of `_received_bytes` beyond which it is evicted."""
-        self._received_bytes = 0
-        self._next_eviction_bytes = 0
+    _entries: dict[str, tuple[BlobAssembly | memoryview, int]] = {}
+    """For each digest, the blob and the value of `_received_bytes` beyond which it is evicted."""
+    _received_bytes: int = 0
+    _next_eviction_bytes: int = 0
 
     def __contains__(self, digest: object) -> bool:
         return digest in self._entries
@@ -186,24 +183,21 @@ class Refusal(Struct, frozen=True):
     reason: str
 
 
-class StreamState:
+class StreamState(Struct, eq=False):
     """The state of each message in one stream, from the sequence number `base` on.
 
     The sender has finished with all messages below `base`, so the size of this state is bounded by the messages that it
     keeps open.
     """
 
-    __slots__ = ("accepted", "base", "parked", "parked_blobs", "pending", "refused")
-
-    def __init__(self) -> None:
-        self.base = 0
-        self.accepted = RangeSet()
-        self.refused: dict[int, Refusal] = {}
-        self.parked: dict[int, int] = {}
-        """The `held_bytes` of each message on which the host has not decided yet, by sequence number."""
-        self.parked_blobs: dict[int, dict[str, memoryview]] = {}
-        """The blobs of the parked messages that came in chunks."""
-        self.pending: dict[int, PendingMessage] = {}
+    base: int = 0
+    accepted: RangeSet = field(default_factory=RangeSet)
+    refused: dict[int, Refusal] = {}
+    parked: dict[int, int] = {}
+    """The `held_bytes` of each message on which the host has not decided yet, by sequence number."""
+    parked_blobs: dict[int, dict[str, memoryview]] = {}
+    """The blobs of the parked messages that came in chunks."""
+    pending: dict[int, PendingMessage] = {}
 
     def __len__(self) -> int:
         return len(self.accepted) + len(self.refused) + len(self.parked) + len(self.pending)
@@ -221,86 +215,53 @@ class StreamState:
         return [seq for seq in self.pending if seq < base]
 
 
-class IncomingBlobIndex:
+class IncomingBlobIndex(Struct, eq=False):
     """Records which peers are sending which blobs. All `IncomingPeer`s of one receiver keep it up to date."""
 
-    __slots__ = ("by_digest", "sources")
-
-    def __init__(self) -> None:
-        self.sources: set[IncomingPeer] = set()
-        """The peers from which at least one blob is on its way."""
-        self.by_digest: dict[str, dict[IncomingPeer, None]] = {}
-        """The peers that are sending each blob. Here and below, a dict with None values is an ordered set."""
+    sources: set[IncomingPeer] = set()
+    """The peers from which at least one blob is on its way."""
+    by_digest: dict[str, dict[IncomingPeer, None]] = {}
+    """The peers that are sending each blob. Here and below, a dict with None values is an ordered set."""
 
 
-class IncomingPeer:
+class IncomingPeer(Struct, eq=False):
     """Everything that the receiver holds for one incarnation of one sender."""
 
-    __slots__ = (
-        "_blob_index",
-        "ack_due",
-        "address",
-        "assemblies",
-        "busy_messages",
-        "by_digest",
-        "changed_blobs",
-        "changed_messages",
-        "credit_bytes",
-        "finished_blobs",
-        "frames_since_ack",
-        "incarnation",
-        "last_grants",
-        "last_probe",
-        "lost_messages",
-        "plane",
-        "received_bytes",
-        "reconnected",
-        "resumable_blobs",
-        "streams",
-        "topic",
-        "window",
-    )
-
-    def __init__(
-        self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex
-    ) -> None:
-        """`topic` is where Acks to the peer are published.
-
-        `plane` is their direction in the traffic statistics: "up", "down" or "d2d" (within a local network).
-        """
-        self._blob_index = blob_index
-        self.address = address
-        self.incarnation = incarnation
-        self.topic = topic
-        self.plane = plane
-        self.credit_bytes = 0
-        """The size of the last complete blob. The next blob may allocate this much memory in advance."""
-        self.streams: dict[str, StreamState] = {}
-        self.assemblies: dict[int, BlobAssembly] = {}
-        """The partly received blobs by their number. `by_digest` holds the same ones."""
-        self.by_digest: dict[str, BlobAssembly] = {}
-        self.resumable_blobs = ResumableBlobs()
-        """What has arrived of the blobs of dropped messages, in case they are offered again."""
-        self.finished_blobs: dict[int, int] = {}
-        """For the number of each complete blob, the `chunks` that were passed to `mark_blob_done`."""
-        self.changed_messages: dict[tuple[str, int], None] = {}
-        """The (stream, sequence number) of each message that the next Ack must report."""
-        self.changed_blobs: dict[int, None] = {}
-        self.busy_messages: dict[tuple[str, int], None] = {}
-        """The messages that were dropped for lack of capacity."""
-        self.lost_messages: dict[tuple[str, int], None] = {}
-        """The messages that were dropped because the peer was no longer a member of the job."""
-        self.frames_since_ack = 0
-        self.ack_due = False
-        self.reconnected = False
-        """Whether the next Ack must say that this node has reconnected to the broker."""
-        self.received_bytes = 0
-        """The bytes of all chunks received, not counting duplicates."""
-        self.last_probe = 0
-        self.last_grants = (1 << 16, 1 << 16)  # no limit before the first Ack
-        """The windows (limits on unacknowledged frames) granted in the last two Acks. The sender may use either."""
-        self.window = 2
-        """The window that the sender is using, going by its last frame."""
+    address: Address
+    incarnation: int
+    topic: str
+    """Where Acks to the peer are published."""
+    plane: str
+    """Their direction in the traffic statistics: "up", "down" or "d2d" (within a site)."""
+    _blob_index: IncomingBlobIndex
+    credit_bytes: int = 0
+    """The size of the last complete blob. The next blob may allocate this much memory in advance."""
+    streams: dict[str, StreamState] = {}
+    assemblies: dict[int, BlobAssembly] = {}
+    """The partly received blobs by their number. `by_digest` holds the same ones."""
+    by_digest: dict[str, BlobAssembly] = {}
+    resumable_blobs: ResumableBlobs = field(default_factory=ResumableBlobs)
+    """What has arrived of the blobs of dropped messages, in case they are offered again."""
+    finished_blobs: dict[int, int] = {}
+    """For the number of each complete blob, the `chunks` that were passed to `mark_blob_done`."""
+    changed_messages: dict[tuple[str, int], None] = {}
+    """The (stream, sequence number) of each message that the next Ack must report."""
+    changed_blobs: dict[int, None] = {}
+    busy_messages: dict[tuple[str, int], None] = {}
+    """The messages that were dropped for lack of capacity."""
+    lost_messages: dict[tuple[str, int], None] = {}
+    """The messages that were dropped because the peer was no longer a member of the job."""
+    frames_since_ack: int = 0
+    ack_due: bool = False
+    reconnected: bool = False
+    """Whether the next Ack must say that this node has reconnected to the broker."""
+    received_bytes: int = 0
+    """The bytes of all chunks received, not counting duplicates."""
+    last_probe: int = 0
+    last_grants: tuple[int, int] = (1 << 16, 1 << 16)  # no limit before the first Ack
+    """The windows (limits on unacknowledged frames) granted in the last two Acks. The sender may use either."""
+    window: int = 2
+    """The window that the sender is using, going by its last frame."""
 
     def refusal_reason(self, offer: Offer, is_new: bool, limit_bytes: int) -> str | None:
         """Return "full" if the message must wait, "too_large" if it can never be taken, and None otherwise.

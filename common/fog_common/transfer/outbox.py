@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final
 
@@ -31,11 +32,6 @@ MIN_MANIFEST_ENTRIES: Final = 4
 """The number of manifest entries that fit into even the smallest frame."""
 
 
-def no_lag(node: str) -> int:
-    """The default of `Outbox.lag_of`."""
-    return 0
-
-
 class Outbox:
     """Holds every message that is not yet acknowledged, refused or cancelled, together with its blobs.
 
@@ -49,11 +45,10 @@ class Outbox:
         self,
         blob_table: Blobs,
         limits: TransferLimits,
-        counters: dict[str, int],
+        counters: Counter[str],
         incarnation: int,
         route_to: Callable[[Address], tuple[str, str]],
     ) -> None:
-        """Create an empty outbox."""
         self._blob_table = blob_table
         self.limits = limits
         self.counters = counters
@@ -62,7 +57,7 @@ class Outbox:
         self.outputs: list[EndpointOutput] = []
         self.view = 0
         """The version number of the job's placement of tasks. It and the next three go into every offer's header."""
-        self.lag_of: Callable[[str], int] = no_lag
+        self.lag_of: Callable[[str], int] = lambda node: 0
         """Returns by how many views a receiving node may be behind."""
         self.root_safe_label = -1
         """The round or step of the newest safely stored checkpoint of the root, the task that leads the job."""
@@ -90,15 +85,12 @@ class Outbox:
         self.freed_large_blob = False
         """Whether a large blob has been released. The endpoint resets this when it reads it."""
 
-    def count(self, name: str, by: int = 1) -> None:
-        self.counters[name] = self.counters.get(name, 0) + by
-
     # -- adding messages -------------------------------------------------------------------
 
     def connection_to(self, to: Address) -> PeerConnection:
         connection = self.connections.get(to.node)
         if connection is None:
-            connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
+            connection = PeerConnection(to.node, to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
             self.connections[to.node] = connection
         elif connection.to != to:  # the peer moved to another site: the next frames go there
             connection.topic, connection.plane = self._route_to(to)
@@ -253,7 +245,7 @@ class Outbox:
         message.offer_received = False
         message.refused_view = None
         message.probe_at = math.inf
-        self.count("repeated_letters")  # "letter" is an older word for a message
+        self.counters["repeated_letters"] += 1  # "letter" is an older word for a message
         if message.broadcast is not None:
             if not message.broadcast.offer_due:
                 message.broadcast.record_missing_offer(connection.peer)
@@ -341,9 +333,8 @@ class Outbox:
     def fit_inline(self, message: OutgoingMessage) -> None:
         """Send a message's inline blobs in chunks instead, if the link is too slow for so large an offer."""
         down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
-        link_is_slow = self.up_bytes_per_s or down_bytes_per_s  # a fast link has the rate 0
         if (
-            link_is_slow
+            self.rate_to(message.connection)  # a fast link has the rate 0
             and message.inline
             and not self.fits_inline(message.content, message.blobs, message.has_overflow, down_bytes_per_s)
         ):

@@ -15,6 +15,8 @@ import math
 from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from fog_common.buffers import record_bytes_read
 from fog_common.grouping import drop_oldest
 from fog_common.transfer.crc import crc32
@@ -36,18 +38,16 @@ MessageId = tuple[str, int]
 """The name of a message's stream, and its sequence number there."""
 
 
-class Stream:
+class Stream(Struct, eq=False):
     """Issues the sequence numbers of the messages to one peer, or to one broadcast group.
 
     `base` is the lowest number that is still open, and the receiver forgets the messages below it. `last_probe` is the
     number of the last probe. The receiver echoes the highest one that it has seen.
     """
 
-    __slots__ = ("last_probe", "last_seq", "open_seqs")
-
-    def __init__(self) -> None:
-        self.last_seq = self.last_probe = 0
-        self.open_seqs: dict[int, None] = {}
+    last_seq: int = 0
+    last_probe: int = 0
+    open_seqs: dict[int, None] = {}
 
     def next_seq(self) -> int:
         self.last_seq += 1
@@ -59,21 +59,18 @@ class Stream:
         return next(iter(self.open_seqs), self.last_seq + 1)
 
 
-class PeerInfo:
+class PeerInfo(Struct, eq=False):
     """What the sender has learnt about a peer.
 
     It outlives the `PeerConnection`, so that a peer that returns is asked which blobs it has, and its link rate is
     still known.
     """
 
-    __slots__ = ("down_bytes_per_s", "has_returned", "known_blobs")
-
-    def __init__(self) -> None:
-        self.known_blobs: dict[str, None] = {}
-        self.down_bytes_per_s = 0
-        """The peer's downlink rate, or 0 if it is fast."""
-        self.has_returned = False
-        """Whether the peer has been away, in which case it may have blobs that this sender does not know about."""
+    known_blobs: dict[str, None] = {}
+    down_bytes_per_s: int = 0
+    """The peer's downlink rate, or 0 if it is fast."""
+    has_returned: bool = False
+    """Whether the peer has been away, in which case it may have blobs that this sender does not know about."""
 
     def remember_blob(self, digest: str) -> None:
         self.known_blobs.pop(digest, None)
@@ -169,51 +166,34 @@ class BroadcastLike(Protocol):
     def record_missing_offer(self, peer: str) -> None: ...
 
 
-class BlobFlow:
+class BlobFlow(Struct, eq=False):
     """One blob on its way to one peer. It tracks which chunks are received, in flight, or due to be sent again.
 
     While `ask_first` is set, no chunk is sent until the peer has reported which ones it has. While `broadcast_pass` is
     set, the chunks reach the peer by broadcast.
     """
 
-    __slots__ = (
-        "_defer_s",
-        "_max_deferred_until",
-        "ask_first",
-        "blob",
-        "broadcast_pass",
-        "connection",
-        "deferred_until",
-        "last_progress_at",
-        "lost_mask",
-        "next_index",
-        "outstanding",
-        "queued",
-        "received_mask",
-        "ref_count",
-        "resend_queue",
-        "use",
-    )
-
-    def __init__(self, connection: PeerConnection, blob: OutgoingBlob) -> None:
-        self.connection = connection
-        self.blob = blob
-        self.ref_count = 0
-        self.use: ByteUse = "payload"
-        """The traffic category of the first message that needed this flow."""
-        self.outstanding: dict[int, int] = {}
-        """The serial of each chunk in flight, by the chunk's index, in the order of sending."""
-        self.broadcast_pass: BroadcastPassLike | None = None
-        self.queued = False
-        """Whether the flow is in its connection's `ready_flows`."""
-        self.last_progress_at = -math.inf
-        self.deferred_until = 0.0
-        """No chunk is sent before this time, because another node may deliver the blob.
-
-        It is 0 if there is no deferral.
-        """
-        self._defer_s = self._max_deferred_until = 0.0
-        self.restart(ask_first=False)
+    connection: PeerConnection
+    blob: OutgoingBlob
+    ask_first: bool
+    ref_count: int = 0
+    use: ByteUse = "payload"
+    """The traffic category of the first message that needed this flow."""
+    next_index: int = 0
+    outstanding: dict[int, int] = {}
+    """The serial of each chunk in flight, by the chunk's index, in the order of sending."""
+    received_mask: int = 0
+    lost_mask: int = 0
+    """The chunks lost in a broadcast. They are repaired once the reports of the other peers are in."""
+    resend_queue: dict[int, None] = {}
+    broadcast_pass: BroadcastPassLike | None = None
+    queued: bool = False
+    """Whether the flow is in its connection's `ready_flows`."""
+    last_progress_at: float = -math.inf
+    deferred_until: float = 0.0
+    """No chunk is sent before this time, because another node may deliver the blob. It is 0 without a deferral."""
+    _defer_s: float = 0.0
+    _max_deferred_until: float = 0.0
 
     def defer(self, now: float, defer_s: float) -> None:
         """Hold the chunks back for `defer_s` seconds, so that another node can deliver the blob."""
@@ -235,11 +215,10 @@ class BlobFlow:
         self.connection.chunks_in_flight -= len(self.outstanding)
         self.outstanding.clear()
         self.received_mask = 0
-        self.resend_queue: dict[int, None] = {}
+        self.resend_queue = {}
         self.next_index = 0
         self.ask_first = ask_first or self.deferred_until > 0.0
         self.lost_mask = 0
-        """The chunks lost in a broadcast. They are repaired once the reports of the other peers are in."""
 
     def rechunk(self, old_chunk_bytes: int, was_done: bool) -> None:
         """Adapt to the blob's new chunk size.
@@ -348,63 +327,33 @@ class BlobFlow:
             self.schedule_resend(lost_mask)
 
 
-class OutgoingMessage:
+class OutgoingMessage(Struct, eq=False):
     """One message on its way to one peer."""
 
-    __slots__ = (
-        "backoff_s",
-        "blobs",
-        "broadcast",
-        "connection",
-        "content",
-        "flows",
-        "has_overflow",
-        "id",
-        "inline",
-        "key",
-        "offer_count",
-        "offer_received",
-        "offered_serial",
-        "offered_view",
-        "probe_at",
-        "refused_view",
-        "stream",
-    )
-
-    def __init__(
-        self,
-        connection: PeerConnection,
-        stream: Stream,
-        id_: MessageId,
-        key: Hashable,
-        content: MessageContent,
-        blobs: tuple[OutgoingBlob, ...],
-        has_overflow: bool,
-        inline: bool,
-    ) -> None:
-        self.connection = connection
-        self.stream = stream
-        self.id = id_
-        self.key = key
-        """The caller's name for the message, under which its outcome is reported."""
-        self.content = content
-        self.blobs = blobs
-        self.has_overflow = has_overflow
-        """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
-        self.broadcast: BroadcastLike | None = None
-        self.inline = inline
-        """Whether the blobs are small enough to travel inside the offer, so that they need no flows."""
-        self.flows: list[BlobFlow] = []
-        self.offer_received = False
-        """Whether the peer has confirmed the offer."""
-        self.offered_serial = self.offered_view = 0
-        """The serial of the latest offer, and its *view*: the version of the job's placement of tasks that it names."""
-        self.offer_count = 0
-        self.refused_view: int | None = None
-        """The view of the offer that the peer has refused as stale, if any. The message then waits for a newer one."""
-        self.probe_at = math.inf
-        """The time at which the peer is probed about this message, if it stays silent."""
-        self.backoff_s = 0.0
+    connection: PeerConnection
+    stream: Stream
+    id: MessageId
+    key: Hashable
+    """The caller's name for the message, under which its outcome is reported."""
+    content: MessageContent
+    blobs: tuple[OutgoingBlob, ...]
+    has_overflow: bool
+    """Whether the last blob is a `frames.Overflow`, which holds what did not fit into the offer."""
+    inline: bool
+    """Whether the blobs are small enough to travel inside the offer, so that they need no flows."""
+    broadcast: BroadcastLike | None = None
+    flows: list[BlobFlow] = []
+    offer_received: bool = False
+    """Whether the peer has confirmed the offer."""
+    offered_serial: int = 0
+    offered_view: int = 0
+    """Both are those of the latest offer."""
+    offer_count: int = 0
+    refused_view: int | None = None
+    """The view of the offer that the peer has refused as stale, if any. The message then waits for a newer one."""
+    probe_at: float = math.inf
+    """The time at which the peer is probed about this message, if it stays silent."""
+    backoff_s: float = 0.0
 
     @property
     def frame_bytes(self) -> int:
@@ -415,70 +364,40 @@ class OutgoingMessage:
         return len(self.content.body) + inline_bytes
 
 
-class PeerConnection:
+class PeerConnection(Struct, eq=False):
     """The messages and flows to one peer, and the state of its window. It has no socket of its own."""
 
-    __slots__ = (
-        "acked_serial",
-        "chunks_in_flight",
-        "deadline",
-        "flows",
-        "flows_by_number",
-        "granted_window",
-        "incarnation",
-        "last_ack",
-        "last_probe",
-        "messages",
-        "peer",
-        "peer_info",
-        "pending_offers",
-        "plane",
-        "probe_positions",
-        "probe_serials",
-        "probing",
-        "ready_flows",
-        "resent_chunks",
-        "serial",
-        "stream",
-        "to",
-        "topic",
-        "unanswered_offers",
-    )
-
-    def __init__(self, to: Address, topic: str, plane: str, stream: Stream, peer_info: PeerInfo) -> None:
-        """Frames for the peer are published on `topic`. Their bytes are counted under `plane`, such as up or down."""
-        self.to = to
-        self.topic = topic
-        self.plane = plane
-        self.stream = stream
-        self.peer_info = peer_info
-        self.peer = to.node
-        self.incarnation: int | None = None
-        self.messages: dict[MessageId, OutgoingMessage] = {}
-        self.pending_offers: dict[MessageId, OutgoingMessage] = {}
-        self.unanswered_offers: dict[MessageId, int] = {}
-        """The serial of each offer that is sent and not acknowledged, in the order of sending."""
-        self.flows: dict[str, BlobFlow] = {}
-        self.flows_by_number: dict[int, BlobFlow] = {}
-        self.ready_flows: list[BlobFlow] = []
-        self.chunks_in_flight = 0
-        self.serial = 0
-        self.granted_window = 1 << 16  # no limit until the peer grants a window
-        self.last_probe = self.last_ack = 0
-        self.probe_serials: dict[int, int] = {}
-        """For each recent probe, the serial of the last frame before it.
-
-        On a slow link several probes are in flight.
-        """
-        self.acked_serial = 0
-        """While a long report from the peer arrives in several Acks, the newest serial that they have acknowledged."""
-        self.probe_positions: dict[int, int] = {}
-        """For each broadcast blob, by its number, the first chunk that was still unsent at the last probe."""
-        self.probing = False
-        """Whether the peer has been probed and has not answered yet."""
-        self.deadline = math.inf
-        """No message's `probe_at` is before this time."""
-        self.resent_chunks = 0
+    peer: str
+    to: Address
+    topic: str
+    plane: str
+    """The direction under which the bytes of its frames are counted, such as up or down."""
+    stream: Stream
+    peer_info: PeerInfo
+    incarnation: int | None = None
+    messages: dict[MessageId, OutgoingMessage] = {}
+    pending_offers: dict[MessageId, OutgoingMessage] = {}
+    unanswered_offers: dict[MessageId, int] = {}
+    """The serial of each offer that is sent and not acknowledged, in the order of sending."""
+    flows: dict[str, BlobFlow] = {}
+    flows_by_number: dict[int, BlobFlow] = {}
+    ready_flows: list[BlobFlow] = []
+    chunks_in_flight: int = 0
+    serial: int = 0
+    granted_window: int = 1 << 16  # no limit until the peer grants a window
+    last_probe: int = 0
+    last_ack: int = 0
+    probe_serials: dict[int, int] = {}
+    """For each recent probe, the serial of the last frame before it. On a slow link several probes are in flight."""
+    acked_serial: int = 0
+    """While a long report from the peer arrives in several Acks, the newest serial that they have acknowledged."""
+    probe_positions: dict[int, int] = {}
+    """For each broadcast blob, by its number, the first chunk that was still unsent at the last probe."""
+    probing: bool = False
+    """Whether the peer has been probed and has not answered yet."""
+    deadline: float = math.inf
+    """No message's `probe_at` is before this time."""
+    resent_chunks: int = 0
 
     @property
     def in_flight(self) -> int:
@@ -510,8 +429,8 @@ class PeerConnection:
         """
         flow = self.flows.get(blob.digest)
         if flow is None:
-            flow = self.flows[blob.digest] = self.flows_by_number[blob.number] = BlobFlow(self, blob)
-            flow.ask_first = blob.digest in self.peer_info.known_blobs
+            flow = BlobFlow(self, blob, ask_first=blob.digest in self.peer_info.known_blobs)
+            self.flows[blob.digest] = self.flows_by_number[blob.number] = flow
         return flow
 
     def drop_flow(self, flow: BlobFlow) -> None:

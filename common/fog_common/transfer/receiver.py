@@ -10,6 +10,7 @@ A *source* is the `IncomingPeer` that holds the state for one sender.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
@@ -200,25 +201,14 @@ class Receiver:
         incarnation: int,
         blobs: Blobs,
         limits: TransferLimits,
-        counters: dict[str, int],
+        counters: Counter[str],
         reject: Callable[[str, str], None],
         route_to: Callable[[Address], tuple[str, str]],
         address_of: Callable[[str], Address | None],
         space: LargeBlobSpace | None,
         purpose_of: Callable[[str, Offer], BlobPurpose],
     ) -> None:
-        """Create a receiver.
-
-        Args:
-            incarnation: That of this endpoint.
-            blobs: The blob table, which holds complete blobs by their digest (name). It is shared with the host.
-            limits: The sizes, windows and timeouts. `limits.sealed` says whether frames are encrypted.
-            reject: Counts a dropped frame, given its sender and the reason.
-            route_to: Returns the topic for an address, and the plane (the direction under which traffic is counted).
-            address_of: Returns the address of a node that may send messages here, and None for any other node.
-            space: Storage for large blobs, or None to keep them on the heap.
-            purpose_of: Given a sender and its offer, says what the blobs are for, so that `space` can place them.
-        """
+        """`reject` counts a dropped frame, given its sender and the reason. `Endpoint` describes the others."""
         self._incarnation = incarnation
         self._blobs = blobs
         self.limits = limits
@@ -329,7 +319,7 @@ class Receiver:
             or seq in stream_state.parked
             or (refusal is not None and offer.view <= refusal.view)
         ):
-            self._count("repeated_offers")
+            self._counters["repeated_offers"] += 1
             source.ack_due = True
             for entry in offer.manifest:
                 if entry.number and entry.number not in source.assemblies:
@@ -397,7 +387,7 @@ class Receiver:
             source.count_frame()
             self.acks.mark_changed(source)
             if header.number in source.finished_blobs:
-                self._count("duplicate_chunks")
+                self._counters["duplicate_chunks"] += 1
                 source.changed_blobs[header.number] = None
                 return
             raise WireError(f"chunk of blob {header.number} that was not offered", "unknown_blob")
@@ -416,7 +406,7 @@ class Receiver:
         self.acks.mark_changed(source)
         assembly.last_active_at = now
         if assembly.has(header.chunk_index):
-            self._count("duplicate_chunks")
+            self._counters["duplicate_chunks"] += 1
             return
         source.received_bytes += len(content)
         source.resumable_blobs.record_received(len(content))
@@ -503,7 +493,7 @@ class Receiver:
                         if digest in source.by_digest:
                             last_active_at = max(last_active_at, source.by_digest[digest].last_active_at)
                     if last_active_at + self.limits.idle_s <= now:
-                        self._count("idle_dropped")
+                        self._counters["idle_dropped"] += 1
                         source.drop_message(stream, seq)
                     else:
                         self._sweep_at = now + self.limits.idle_s / 8
@@ -532,9 +522,6 @@ class Receiver:
         }
 
     # -- internals -------------------------------------------------------------------------
-
-    def _count(self, name: str) -> None:
-        self._counters[name] = self._counters.get(name, 0) + 1
 
     def _get_or_add_source(self, node: str, incarnation: int) -> IncomingPeer:
         """Return the state for a sender, which starts afresh for a newer incarnation.

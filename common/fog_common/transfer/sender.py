@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 
 from fog_common.errors import WireError
 from fog_common.transfer import ack_handling, frames
-from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.broadcast import LOSS_GATHER_FRACTION, BroadcastPass, OutgoingBroadcast
 from fog_common.transfer.frame_sizes import WINDOW_S, window_frames
 from fog_common.transfer.frames import CHUNK_HEADER_BYTES, MAX_STATES, Ack, ManifestEntry, Offer, StateProbe
-from fog_common.transfer.messages import Address, MessageContent, PublishFrame, TransferLimits
+from fog_common.transfer.messages import Address, MessageContent, PublishFrame
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import OutgoingBlob, OutgoingMessage, PeerConnection
 
@@ -49,26 +48,15 @@ class Sender:
     incarnation number. If a peer's rises, all its outstanding messages and blobs are sent again.
     """
 
-    def __init__(
-        self,
-        incarnation: int,
-        blobs: Blobs,
-        limits: TransferLimits,
-        counters: dict[str, int],
-        route_to: Callable[[Address], tuple[str, str]],
-    ) -> None:
-        self._incarnation = incarnation
-        self.outbox = Outbox(blobs, limits, counters, incarnation, route_to)
-        self._online = True
+    def __init__(self, outbox: Outbox) -> None:
+        self.outbox = outbox
+        self.online = True
 
     # -- calls from the host ---------------------------------------------------------------
 
     def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float) -> None:
-        """Queue a message for one peer.
-
-        `key` is the caller's name for the message, by which it can cancel it. The blobs are held back for `defer_s`
-        seconds, because another node may deliver them first. A blob whose digest is no hash is sent only once, so no
-        other node has it.
+        """Queue a message as `Endpoint.send` describes. A blob whose name is no hash is never held back, since it is
+        sent only once and no other node has it.
         """
         outbox = self.outbox
         blobs, has_overflow = outbox.pack(content)
@@ -146,11 +134,7 @@ class Sender:
             self.outbox.ready_connections.pop(node, None)
 
     def set_header(self, view: int, root_safe_label: int, rollbacks: int) -> None:
-        """Set what every offer says about the job's state, and retry the messages that needed a newer view.
-
-        `root_safe_label` is the number of the latest safe checkpoint of the job's top task, and `rollbacks` counts how
-        often that task has gone back to an earlier one. The sender only passes both on.
-        """
+        """Set what every offer says about the job's state, and retry the messages that needed a newer view."""
         outbox = self.outbox
         is_newer_view = view > outbox.view
         outbox.view = view
@@ -161,13 +145,13 @@ class Sender:
                 if message.refused_view is not None and message.refused_view < outbox.view:
                     outbox.requeue(message)
             # A peer ignores nodes that its placement lacks, but it may have received the newer placement by now.
-            if is_newer_view and self._online and connection.unanswered_offers:
+            if is_newer_view and self.online and connection.unanswered_offers:
                 unanswered = [connection.messages[message_id] for message_id in connection.unanswered_offers]
                 self._send_probe(connection, unanswered)
 
     def connected(self, now: float) -> None:
         """Probe the receivers of all offered messages, because frames may have been lost in the outage."""
-        self._online = True
+        self.online = True
         for connection in self.outbox.connections.values():
             self._probe_now(now, connection)
 
@@ -178,9 +162,6 @@ class Sender:
             self.outbox.set_deadline(connection, message, now + message.backoff_s)
         if offered:
             self._send_probe(connection, offered)
-
-    def disconnected(self) -> None:
-        self._online = False
 
     # -- frames and time -------------------------------------------------------------------
 
@@ -207,9 +188,9 @@ class Sender:
         """Handle an Ack. Raises WireError if it is meant for another incarnation or contradicts the outbox."""
         # A peer that has not heard from us yet announces its reconnection with 0 in place of our incarnation.
         is_reconnect_notice = ack.sender_incarnation == 0 and ack.reconnected
-        if ack.sender_incarnation != self._incarnation and not is_reconnect_notice:
+        if ack.sender_incarnation != self.outbox.incarnation and not is_reconnect_notice:
             raise WireError(
-                f"{node} answers our incarnation {ack.sender_incarnation}, this is {self._incarnation}",
+                f"{node} answers our incarnation {ack.sender_incarnation}, this is {self.outbox.incarnation}",
                 "dead_incarnation",
             )
         connection = self.record_incarnation(node, ack.incarnation)
@@ -220,21 +201,19 @@ class Sender:
             if not is_reconnect_notice:
                 ack_handling.apply_ack(self.outbox, now, connection, ack)
             connection.peer_info.has_returned |= ack.reconnected
-            if ack.reconnected and self._online:
+            if ack.reconnected and self.online:
                 self._probe_now(now, connection)
 
     def next_timer(self) -> float:
-        return self.outbox.next_deadline if self._online else math.inf
+        return self.outbox.next_deadline if self.online else math.inf
 
     def on_timer(self, now: float) -> None:
         """Probe the peers whose Acks are overdue, and plan the repairs of broadcasts that have become due."""
         outbox = self.outbox
-        if not self._online or now < outbox.next_deadline:
+        if not self.online or now < outbox.next_deadline:
             return
         for connection in outbox.take_overdue(now):
-            # A link's rate is set only if the link is slow.
-            is_slow_link = outbox.up_bytes_per_s or connection.peer_info.down_bytes_per_s
-            stall_factor = SLOW_LINK_STALL_FACTOR if is_slow_link else 1
+            stall_factor = SLOW_LINK_STALL_FACTOR if outbox.rate_to(connection) else 1  # a fast link has the rate 0
             stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * stall_factor)
             if stalled := list(connection.take_stalled(now, stall_s, outbox.limits.stall_max_s)):
                 self._send_probe(connection, stalled)
@@ -255,7 +234,7 @@ class Sender:
             messages = messages[: len(messages) // 2]
             frame = self._encode_probe(connection, messages)
         outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane))
-        outbox.count("probes")
+        outbox.counters["probes"] += 1
         for broadcast in outbox.broadcasts.values():
             # `recheck` works out again whether a broadcast has to wait for these members.
             broadcast.recheck((connection.peer,))
@@ -278,7 +257,7 @@ class Sender:
         bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
         message_ids = tuple(message.id for message in messages)
         probe = StateProbe(
-            self._incarnation,
+            self.outbox.incarnation,
             self.outbox.view,
             connection.last_probe,
             bases,
@@ -293,7 +272,7 @@ class Sender:
     @property
     def busy(self) -> bool:
         """Whether there may be frames to send now."""
-        return self._online and bool(self.outbox.ready_connections or self.outbox.ready_broadcasts)
+        return self.online and bool(self.outbox.ready_connections or self.outbox.ready_broadcasts)
 
     def send_frames(self, now: float) -> None:
         """Send as much as the windows allow. Offers go first, and then the chunks of all flows in turn.
@@ -338,7 +317,7 @@ class Sender:
                 round_robin.append(item)
         for connection in ready_connections.values():
             if connection.resent_chunks:
-                outbox.count("repaired_chunks", connection.resent_chunks)
+                outbox.counters["repaired_chunks"] += connection.resent_chunks
                 connection.resent_chunks = 0
         for broadcast in ready_broadcasts.values():
             self._schedule_repairs(now, broadcast)  # a pass may have just ended with losses
@@ -355,7 +334,7 @@ class Sender:
             return False
         flow, index = next_chunk
         flow.record_sent(index)
-        frame = flow.blob.frame(index, limits, self._incarnation, window)
+        frame = flow.blob.frame(index, limits, self.outbox.incarnation, window)
         self.outbox.outputs.append(
             PublishFrame(connection.topic, frame, connection.plane, flow.use, len(frame) - CHUNK_HEADER_BYTES)
         )
@@ -367,7 +346,7 @@ class Sender:
         index = broadcast_pass.next_chunk(window)
         if index is None:
             return False
-        frame = blob.frame(index, limits, self._incarnation, window)
+        frame = blob.frame(index, limits, self.outbox.incarnation, window)
         self.outbox.outputs.append(
             PublishFrame(broadcast.topic, frame, "cast", broadcast.use, len(frame) - CHUNK_HEADER_BYTES)
         )
@@ -387,7 +366,7 @@ class Sender:
 
     def _plan_repairs(self, broadcast: OutgoingBroadcast) -> None:
         if rebroadcast_count := broadcast.plan_repairs():
-            self.outbox.count("casts_repaired", rebroadcast_count)
+            self.outbox.counters["casts_repaired"] += rebroadcast_count
         self.outbox.ready_broadcasts[broadcast.id] = broadcast
         for message in broadcast.members.values():
             self.outbox.ready_connections[message.connection.peer] = message.connection
@@ -439,7 +418,7 @@ class Sender:
         content, blobs = message.content, message.blobs
         inline_flags = [inline or not blob.size for blob in blobs]
         offer = Offer(
-            incarnation=self._incarnation,
+            incarnation=self.outbox.incarnation,
             view=outbox.view,
             root_safe_label=outbox.root_safe_label,
             stream=stream_name,
