@@ -126,16 +126,7 @@ def main() -> None:
 
     settings = receive_message(connection)
     assert isinstance(settings, Open)
-    reader = FrameReader(
-        settings.kind,
-        settings.address,
-        settings.rate,
-        send,
-        settings.tls_ca,
-        settings.size,
-        settings.parts,
-        settings.pin_folder,
-    )
+    reader = FrameReader(settings, send)
     start_thread("requests", _answer_requests, connection, send, reader, settings.region)
     with _ending_on_error(send):
         reader.run()

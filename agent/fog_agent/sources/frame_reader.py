@@ -16,7 +16,7 @@ import av
 from av.container import InputContainer
 
 from fog_agent.sources.camera_tls import TlsTunnel
-from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, NoVideo, PartSettings, Report, VideoKind
+from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, NoVideo, Open, Report
 from fog_agent.sources.frozen_pictures import FrozenPicture
 from fog_agent.sources.part_frames import PartFinder
 from fog_agent.sources.video_input import (
@@ -162,17 +162,8 @@ class CatchUp:
 class FrameReader:
     """Fills `frames` from the thread that calls `run`, and calls `on_report` from that thread every few seconds."""
 
-    def __init__(
-        self,
-        kind: VideoKind,
-        address: str,
-        rate: float,
-        on_report: Callable[[Report], None],
-        tls_ca: str = "",
-        size: tuple[int, int] | None = None,
-        parts: PartSettings | None = None,
-        pin_folder: str = "",
-    ) -> None:
+    def __init__(self, settings: Open, on_report: Callable[[Report], None]) -> None:
+        address, rate, parts = settings.address, settings.rate, settings.parts
         self.frames = WaitingParts() if parts else NewestFrame(rate)
         self.last_frame: av.VideoFrame | None = None
         """The newest frame of this connection, whether or not it went into `frames`."""
@@ -181,11 +172,13 @@ class FrameReader:
         self._part_count = parts.counted if parts else 0
         self._played_s = 0.0
         """The length of a file's earlier loops. Its parts are found by its own time, whatever the node's load."""
-        self._kind = kind
+        self._kind = settings.kind
         self._address = address
         has_tls = address.lower().startswith(("https://", "rtsps://"))
-        self._tunnel = TlsTunnel(address, tls_ca, Path(pin_folder or user_state_dir())) if has_tls else None
-        self._wanted_size = size
+        self._tunnel = (
+            TlsTunnel(address, settings.tls_ca, Path(settings.pin_folder or user_state_dir())) if has_tls else None
+        )
+        self._wanted_size = settings.size
         self._snapshot_every_s = max(1 / rate, MIN_SNAPSHOT_INTERVAL_S)
         self._on_report = on_report
         self._stopped = threading.Event()

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.camera import require_pyav, video_kind
-from fog_agent.sources.decoder_messages import PARTS_DROPPED, NoVideo, PartSettings, Report, VideoKind
+from fog_agent.sources.decoder_messages import PARTS_DROPPED, NoVideo, Open, PartSettings, Report, VideoKind
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.errors import ConfigError
 from fog_common.system.threads import start_thread
@@ -147,7 +147,7 @@ def _live_frames(
         problem = report.problem
 
     settings = PartSettings(WHOLE_IMAGE, rate) if parts else None
-    reader = FrameReader(kind, address, rate or _ANY_RATE, on_report, parts=settings)
+    reader = FrameReader(Open(kind, address, rate or _ANY_RATE, WHOLE_IMAGE, parts=settings), on_report)
     thread = start_thread("camera", reader.run)
     number = 0
     try:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fog_agent.sources.decoder import FrameView
-from fog_agent.sources.decoder_messages import PartSettings
+from fog_agent.sources.decoder_messages import Open, PartSettings
 from fog_agent.sources.frame_reader import FrameReader
 from fog_agent.sources.frozen_pictures import FROZEN, FrozenPicture
 from fog_agent.sources.image_rows import WHOLE_IMAGE
@@ -85,7 +85,7 @@ def test_a_belt_that_compression_has_made_plain_is_not_frozen():
 def played(path, parts=None, loops=25):
     """Play a file as fast as it decodes, and return the reader with its reports."""
     reports = []
-    reader = FrameReader("video", str(path), 1000, reports.append, parts=parts)
+    reader = FrameReader(Open("video", str(path), 1000, WHOLE_IMAGE, parts=parts), reports.append)
     reader._sleep_until = lambda _: None
     for _ in range(loops):
         with av.open(str(path)) as file:
