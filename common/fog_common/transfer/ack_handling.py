@@ -160,8 +160,7 @@ def _apply_message_state(
 ) -> None:
     """Apply the reported status of one message.
 
-    An offer carries the sender's *view*, the version number of the job's placement of tasks. A message that is refused
-    for a stale view is kept, and is offered again once the sender has a newer view.
+    A message that is refused for a stale view is kept, and is offered again once the sender has a newer view.
 
     `pending_offers` have yet to be sent, whereas `unanswered_offers` are sent but not acknowledged. `stall_s` is the
     length of the silence after which the sender probes.

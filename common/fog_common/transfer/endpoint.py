@@ -1,7 +1,6 @@
 """Reliable delivery of messages and their blobs between nodes, over a bus (an MQTT broker) that may lose frames.
 
-Each host owns one endpoint. A *message* has a body and may name blobs. The endpoint does no I/O, so both the live host
-and the simulator drive it:
+A *message* has a body and may name blobs. A host's endpoint does no I/O, so the simulator can drive it too:
 
     endpoint.send(now, to, content, key)        # the message's blobs must be in the blob table
     endpoint.on_frame(now, route, payload)      # any received payload; `route` is its parsed topic
@@ -9,8 +8,7 @@ and the simulator drive it:
 
 If a blob is sent again, even in a new message, its transfer resumes where it stopped. The sender asks first, and the
 receiver has kept what arrived (see `resumable_blobs`). Chunk sizes and windows follow the rate of the slower of the two
-links (see `frame_sizes`). In a *sealed* job, every frame is encrypted end to end. All times are seconds on one
-monotonic clock.
+links (see `frame_sizes`). All times are seconds on one monotonic clock.
 """
 
 from __future__ import annotations
@@ -144,12 +142,10 @@ class Endpoint:
 
     These invariants hold:
 
-    - An accepted message does not arrive again at the same incarnation of the receiver. An *incarnation* is a number
-      that rises when an endpoint is restarted.
+    - An accepted message does not arrive again at the same incarnation of the receiver.
     - A message arrives at least once if its sender keeps it. The sender never gives up after a timeout, only when its
       host calls `cancel`, `forget_peer` or `reset_peer`.
-    - Only *known senders* are heard. These are the nodes in the host's job table, which lists where the job's tasks
-      run. The table's *view* number rises whenever the tasks are placed again.
+    - Only *known senders* are heard. These are the nodes in the host's job table.
     - No frame is published between `disconnected` and `connected`. A new endpoint counts as connected.
 
     Nothing here survives a crash. When a peer shows a higher incarnation, the endpoint drops what it had from that peer

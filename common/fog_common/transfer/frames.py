@@ -1,8 +1,8 @@
 """The wire format of the protocol by which nodes send each other messages reliably over MQTT.
 
-A message has a body, and may name blobs. A *frame* is one MQTT payload. It is either a chunk (a 28-byte header with a
-CRC-32, then raw bytes) or one of three structs (an 8-byte header, then msgpack). All frames are published with QoS 0,
-to the receiver's inbox topic or to a broadcast topic, and reliability is end to end.
+A message has a body, and may name blobs. A frame is either a chunk (a 28-byte header with a CRC-32, then raw bytes) or
+one of three structs (an 8-byte header, then msgpack). All frames are published with QoS 0, to the receiver's inbox
+topic or to a broadcast topic, and reliability is end to end.
 
 - An `Offer` announces a message. It has the header fields, the body, a manifest of the blobs, and the bytes of small
   blobs, which travel *inline*.
@@ -11,8 +11,7 @@ to the receiver's inbox topic or to a broadcast topic, and reliability is end to
 - A `StateProbe` asks the receiver for an Ack, after a silence or a reconnection.
 
 The sender of a frame is named in its topic, which the broker's access rules protect. No frame says where its answer
-should go. Each frame carries an *incarnation*, which rises when its sender is restarted. The *job table* is the
-coordinator's list of where a job's tasks run, and its version number is the *view*.
+should go. Each frame carries its sender's incarnation. The *job table* is the job's placement table.
 
 Integers are little-endian. A chunk's CRC covers the content first and then the header, so that the sender reads the
 content only once for all receivers. In other frames it covers the bytes after the header. The frames of a *sealed* job

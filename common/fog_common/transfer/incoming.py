@@ -2,8 +2,7 @@
 
 Small blobs travel inside the offer, and have the number 0 in the manifest. Messages are numbered within a *stream*.
 
-A message is *pending* while it waits for blobs, and *parked* while it waits for the host (the code that runs the job on
-this node) to accept or refuse it.
+A message is *pending* while it waits for blobs, and *parked* while it waits for the host to accept or refuse it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The sender's tables of all outgoing messages, broadcasts and blobs, in a reliable protocol over MQTT.
 
-Small blobs travel *inline* in the offer. The others follow in chunks, one for each frame (MQTT payload), and a *flow*
-tracks one such blob on its way to one peer. A flow that has a `broadcast_pass` gets its chunks from a broadcast to many
-peers. One with `ask_first` sends nothing until the peer has reported what it has.
+Small blobs travel *inline* in the offer. The others follow in chunks, one for each frame, and a *flow* tracks one such
+blob on its way to one peer. A flow that has a `broadcast_pass` gets its chunks from a broadcast to many peers. One with
+`ask_first` sends nothing until the peer has reported what it has.
 
 The modules `sender` and `ack_handling` work on these tables.
 """

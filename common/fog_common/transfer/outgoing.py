@@ -1,8 +1,7 @@
 """The sender's state for each blob, message and peer, in a reliable protocol over MQTT.
 
 An `OutgoingBlob` is a blob cut into chunks. A `BlobFlow`, or *flow*, tracks one such blob on its way to one peer. A
-`PeerConnection` holds all flows and messages to one peer. The *window* limits the unacknowledged frames (MQTT
-payloads).
+`PeerConnection` holds all flows and messages to one peer. The *window* limits the unacknowledged frames.
 
 Each offer and chunk sent to a peer gets a rising *serial* number. Frames arrive in order, so an acknowledged frame
 shows that the unacknowledged ones with lower serials are lost. Sets of chunks are kept as bit masks, and a dict with

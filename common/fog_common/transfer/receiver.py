@@ -1,8 +1,7 @@
 """The receiving half of an endpoint, which carries messages reliably between nodes over MQTT.
 
 Small blobs travel *inline* in the offer, and have the number 0 in the manifest. What does not fit into an offer travels
-as an extra blob, the *overflow*. The receiver answers with Acks, which also grant a *window* of unacknowledged frames
-(MQTT payloads).
+as an extra blob, the *overflow*. The receiver answers with Acks, which also grant a *window* of unacknowledged frames.
 
 A *source* is the `IncomingPeer` that holds the state for one sender.
 """

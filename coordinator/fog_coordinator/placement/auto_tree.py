@@ -1,7 +1,6 @@
 """Implements `topology: auto`: finds the best aggregation tree for a job, assigns its tasks and explains the choice.
 
-A tree maps each node to its parent, and its first key is the root. A head is an inner node, which averages the updates
-of its cluster; a tree without heads is a star. The leaves train on the slots, whose nodes `job.roster` lists.
+A tree maps each node to its parent, and its first key is the root. A tree without heads is a star.
 
 An assignment's `binding` says what ties its task to its node: a "slot", the "tree", or nothing ("free"). This module
 does no I/O.

@@ -1,7 +1,7 @@
 """Chooses the nodes of a job's free tasks and, in split learning, the cut at which its model is divided.
 
-A free task, such as a server, is not tied to a node's data. The choice, called a plan, follows the planner's cost model
-if the costs are known, and otherwise the nodes' rank (`node_sort_key`) and memory. It is made at three points:
+The choice, called a plan, follows the planner's cost model if the costs are known, and otherwise the nodes' rank
+(`node_sort_key`) and memory. It is made at three points:
 
 - `choose_placement` decides before the job starts.
 - `replan_before_start` decides again once the workers have measured their nodes and the model's blocks (groups of
@@ -49,9 +49,6 @@ def place_by_rank(
     """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
 
     Args:
-        tasks: The free tasks.
-        candidates_by_task: The nodes that may take each task.
-        data_nodes: The nodes that hold the job's data.
         needs: The memory of a worker, in bytes, by role. If it is empty, memory is ignored.
         data_worker_bytes: The memory of a worker with the data tasks of one data node, or 0 if unknown.
         spreads: Whether to spread the tasks over all tiers.

@@ -93,8 +93,7 @@ RefusalKind = Literal[
 missing input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
 """
 TaskBinding = Literal["slot", "free", "tree"]
-"""What ties a task to a node: a data slot (a share of the training data), nothing, or a place in the aggregation tree.
-"""
+"""What ties a task to a node: a data slot, nothing, or a place in the aggregation tree."""
 
 
 class Refusal(Struct, frozen=True):

@@ -1,7 +1,7 @@
-"""Selects the nodes for a new job, and builds its assignments, each of which puts one task on one node.
+"""Selects the nodes for a new job, and builds its assignments.
 
-A free task, such as a server, is not tied to data. No tier is required for it: without a cloud node it goes to the best
-node without data, and failing that to a data node. This module does no I/O.
+No tier is required for a free task: without a cloud node it goes to the best node without data, and failing that to a
+data node. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Builds a job's aggregation tree: which nodes head clusters, and which cluster each node belongs to. Does no I/O.
 
-A head averages its cluster's updates and sends the result up, towards the root. The leaves are the slots, whose nodes
-the roster lists. The tree comes from one of three sources:
+The leaves are the slots. The tree comes from one of three sources:
 
 - `topology.parents` names every inner node.
 - `topology.layers` gives the tier of each layer's heads (`on`) and the size of its clusters.

@@ -1,7 +1,4 @@
-"""Lists the tasks of a job for which placement must choose a node, and estimates the memory of a worker.
-
-A free task, such as a server, is not tied to a node's data. This module does no I/O.
-"""
+"""Lists the tasks of a job for which placement must choose a node, and estimates the memory of a worker."""
 
 from __future__ import annotations
 

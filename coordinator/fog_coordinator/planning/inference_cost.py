@@ -2,7 +2,7 @@
 
 This is Neurosurgeon (Kang et al. 2017), generalised to any number of segments. The model is a sequence of blocks
 (groups of layers), and a segment is a run of blocks that one task computes on its node. The model is given as an
-export, its ONNX files, whose `borders` are the cut points after each block.
+export, whose `borders` are the cut points after each block.
 
 The latency is the sum, over the segments, of the transfer to the segment, the fixed overhead of one op, its blocks, and
 the transfer of the scores back to the entry. Each term is weighted by the fraction of rows that get that far, which

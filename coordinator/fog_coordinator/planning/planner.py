@@ -1,7 +1,7 @@
 """Turns a job file and the available nodes into placement plans, best first. Costs are modelled, and there is no I/O.
 
-A plan gives a node to each free task, which is one without data. It also picks one option: a way to run the method,
-such as a cut between two of the model's blocks in split learning. Its price is its cost under the job's objective.
+A plan gives a node to each free task. It also picks one option: a way to run the method, such as a cut between two of
+the model's blocks in split learning. Its price is its cost under the job's objective.
 
 - With one free task, every candidate node is priced with every cut, so the choice is exact.
 - With several, every assignment is priced if there are few. Otherwise a greedy assignment is improved by moving one

@@ -5,7 +5,6 @@ and phases that occur once a `round`. In a phase, all tasks of one role compute,
 another role:
 
 - A phase takes as long as the slowest task that is waited for: ops x overhead + FLOPs / speed + checkpoints + transfer.
-  An op is one call of a tensor computation.
 - A transfer takes the latency + the fixed cost of a message at both ends (`message_end_s`) + bytes / the slowest hop's
   rate. One that the broker relays adds one chunk / the faster hop's rate (see `fog_common.wire.facts.LinkMatrix`).
 - Phases in micro-batches overlap. They take the time of one micro-batch through all of them, plus one period for each

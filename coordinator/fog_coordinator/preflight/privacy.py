@@ -1,9 +1,8 @@
 """Checks that a job with secure aggregation or differential privacy can start on its nodes. Does no I/O.
 
-A task that trains has a slot, its numbered part of the training data, and `job.roster` lists the node of each slot.
-Those tasks form clusters, each aggregated by a cluster head or by the root. Secure aggregation sums the updates of a
-cluster in groups, and a node may limit its row share: the fraction of the training rows behind such a sum that are its
-own.
+The tasks that train form clusters, each aggregated by a cluster head or by the root. Secure aggregation sums the
+updates of a cluster in groups, and a node may limit its row share: the fraction of the training rows behind such a sum
+that are its own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decides whether a placed job can start: which nodes it still waits for, and what problems they report. Does no I/O.
 
-A task without data is "movable", and `job.roster` lists the nodes that hold the data.
+A task without data is "movable".
 """
 
 from __future__ import annotations

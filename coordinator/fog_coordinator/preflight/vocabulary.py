@@ -1,8 +1,8 @@
 """Merges the nodes' vocabularies before a job starts to train on a table with categorical columns (ADR 60).
 
-A vocabulary lists the "words", or distinct values, of each such column. Every node reports its own in preflight, the
-check that precedes a job. The merged vocabulary decides the width of the model's input, and so its layout: the digest
-of its arrays' names, shapes and types. This module does no I/O.
+A vocabulary lists the "words", or distinct values, of each such column. Every node reports its own in preflight. The
+merged vocabulary decides the width of the model's input, and so its layout: the digest of its arrays' names, shapes and
+types. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The command line `fog-coordinator run | check | install | backup | restore | migrate`.
 
-The coordinator manages a fleet. It keeps its durable state in the journal, a database in SQLite or PostgreSQL. Its
-results and models lie in its state folder, and optionally in a store (S3 or a shared folder) that a standby can read
-too. fogctl is the users' command-line client.
+Results and models lie in the state folder, and optionally in a store that a standby can read too.
 
 Each command imports the modules that need SQLAlchemy itself, so that `--help` works without it and an error can name
 the missing pip extra.

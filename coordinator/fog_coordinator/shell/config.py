@@ -7,9 +7,6 @@ For example:
 
 Every key has a default, and its docstring says what it does. An unknown key or an invalid value is an error that names
 the file, the line and the key.
-
-The docstrings speak of the journal, and of the registry, which holds the versions of models. A sealed job is encrypted
-end to end.
 """
 
 from __future__ import annotations

@@ -460,7 +460,6 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
     """Copy a consistent snapshot of a journal, unconverted. A coordinator may keep writing to it.
 
     Args:
-        url: The source journal.
         file: The path of a new SQLite file, or the URL of an empty journal.
 
     Returns:

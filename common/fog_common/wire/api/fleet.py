@@ -1,8 +1,7 @@
 """The coordinator's replies to operators about single nodes and about the fleet.
 
 Times are seconds of the coordinator's clock. `now` is the time of a reply, and `since` the time at which a node entered
-its state. A node's tier is its kind (`thing`, `edge`, `fog` or `cloud`), and its site is its local network. A node that
-is draining hands its tasks to other nodes, and one that is revoked is banned from the fleet.
+its state. A node that is draining hands its tasks to other nodes, and one that is revoked is banned from the fleet.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """The coordinator's replies to operators about jobs, and the model card of a job's result.
 
-A job runs as tasks on nodes.
-
 Times are seconds of the coordinator's clock. Replies include `now`, so that `now - since` is a duration. Absent values
 are null. `fogctl --json` prints these fields, with a round's metrics flattened into the round (see `json_form`).
 

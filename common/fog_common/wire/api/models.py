@@ -1,8 +1,7 @@
 """Versions of models as the coordinator's model registry keeps them, and its replies about them.
 
-A version is written `NAME:N`. It is a job's result, or a file that a user has pushed (uploaded): weights, an ONNX
-model, or a *module*, which is the Python file of a custom model. A version's *card* describes its architecture and its
-inputs.
+A version is a job's result, or a file that a user has pushed (uploaded): weights, an ONNX model, or a *module*, which
+is the Python file of a custom model. A version's *card* describes its architecture and its inputs.
 """
 
 from __future__ import annotations

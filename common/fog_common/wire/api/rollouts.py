@@ -1,4 +1,4 @@
-"""The policy and the status of a rollout, which switches a serving job to another version of its model.
+"""The policy and the status of a rollout.
 
 Canary nodes try the new version first, on shadowed requests: copies whose answers are compared and then dropped. A
 *gate* is a condition that the new version must meet there before all nodes switch.

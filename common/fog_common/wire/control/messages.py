@@ -4,14 +4,7 @@ An agent introduces itself with `Announce` and reports its state in each `Heartb
 `Desired`, the full description of what should run on the node. fogctl sends a `Request` and gets a `Reply`. Messages
 between tasks are not defined here, because they travel in frames (see `fog_common.transfer.frames`).
 
-These terms recur:
-
-- A *table* is a job's `Placement`, which says on which node each task runs.
-- A *view* is the version number of a table. It rises whenever the placement changes.
-- The *root* is the task at the top of a job, such as its server.
-- An *incarnation* numbers the successive worker processes of a job on one node.
-- *Job time* is the number of seconds for which a job has run.
-- A *sealed* job encrypts its messages end to end.
+A *table* is a job's `Placement`, and *job time* is the number of seconds for which a job has run.
 
 Unknown fields are ignored. An unknown tag or a malformed payload raises WireError, and the receiver counts and drops
 it. `field(name=…)` gives a field's name on the wire, which must not change.

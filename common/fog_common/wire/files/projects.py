@@ -1,8 +1,8 @@
 """Describes a project: the folder of a user's code, which is shipped (sent) to the nodes as one archive (ADR 31).
 
-The code is a Learner, which trains, or a Strategy, which aggregates. The job file names it in its section `learner` or
-`strategy`, either by an import path or as an app of the Flower framework. The coordinator stores the archive, and the
-functions here find out from a submitted job file (`spec`) which stored files the nodes must fetch.
+The code is a Learner or a Strategy. The job file names it in its section `learner` or `strategy`, either by an import
+path or as an app of the Flower framework. The coordinator stores the archive, and the functions here find out from a
+submitted job file (`spec`) which stored files the nodes must fetch.
 """
 
 from __future__ import annotations
