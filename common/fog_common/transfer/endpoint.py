@@ -270,7 +270,8 @@ class Endpoint:
 
     def cancel(self, key: Hashable) -> None:
         """Stop sending an obsolete message. Neither `MessageAcked` nor `MessageRefused` will come for it."""
-        self._sender.cancel(key)
+        for message in list(self._outbox.messages_by_key.get(key, {}).values()):
+            self._outbox.forget(message)
 
     def forget_peer(self, node: str) -> None:
         """Drop all outstanding messages to a node whose process is gone."""

@@ -140,34 +140,19 @@ def message_from_offer(route: Route, address: Address, offer: Offer) -> Received
     )
 
 
-class PendingMessage:
-    """A message that has been offered and is waiting for its blobs."""
+class PendingMessage(Struct, eq=False):
+    """A message that has been offered and is waiting for its blobs. The first four fields follow its latest offer."""
 
-    __slots__ = (
-        "chunked_digests",
-        "held_bytes",
-        "last_active_at",
-        "message",
-        "missing_digests",
-        "overflow_digest",
-        "received_blobs",
-    )
-
-    def __init__(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
-        self.received_blobs: dict[str, memoryview] = {}
-        """The complete blobs by digest. They are kept here even if the host's blob table drops them meanwhile."""
-        self.missing_digests: dict[str, None] = {}
-        self.held_bytes = len(offer.body)
-        """The received bytes that are kept for this message, which count against its sender's limit."""
-        self.update(message, offer, now)
-
-    def update(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
-        """Adopt the header and the manifest of the message's latest offer."""
-        self.message = message
-        self.last_active_at = now
-        self.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
-        self.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
-        """The name of the extra blob that holds what did not fit into the offer, or an empty string."""
+    message: ReceivedMessage
+    last_active_at: float = 0.0
+    chunked_digests: list[str] = []
+    overflow_digest: str = ""
+    """The name of the extra blob that holds what did not fit into the offer, or an empty string."""
+    received_blobs: dict[str, memoryview] = {}
+    """The complete blobs by digest. They are kept here even if the host's blob table drops them meanwhile."""
+    missing_digests: dict[str, None] = {}
+    held_bytes: int = 0
+    """The received bytes that are kept for this message, which count against its sender's limit."""
 
     def chunked_blobs(self) -> dict[str, memoryview]:
         """Return the complete blobs that did not travel inline in the offer."""

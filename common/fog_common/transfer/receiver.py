@@ -346,10 +346,12 @@ class Receiver:
         stream_state.refused.pop(seq, None)
         message = message_from_offer(route, source.address, offer)
         if pending is None:
-            pending = stream_state.pending[seq] = PendingMessage(message, offer, now)
+            pending = stream_state.pending[seq] = PendingMessage(message, held_bytes=len(offer.body))
         else:
             source.ack_due = True
-            pending.update(message, offer, now)
+        pending.message, pending.last_active_at = message, now
+        pending.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
+        pending.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
         pending.held_bytes += sum(
             len(content) for digest, content in inline_blobs.items() if digest not in pending.received_blobs
         )

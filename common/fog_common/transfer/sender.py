@@ -122,10 +122,6 @@ class Sender:
                         flow.ask_first = False
         outbox.broadcasts[broadcast.id] = outbox.ready_broadcasts[broadcast.id] = broadcast
 
-    def cancel(self, key: Hashable) -> None:
-        for message in list(self.outbox.messages_by_key.get(key, {}).values()):
-            self.outbox.forget(message)
-
     def forget_peer(self, node: str) -> None:
         if (connection := self.outbox.connections.get(node)) is not None:
             for message in list(connection.messages.values()):
