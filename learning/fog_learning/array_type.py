@@ -1,7 +1,7 @@
 """The type of a NumPy array of any shape and element type."""
 
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
-Array = np.ndarray[Any, Any]
+Array: TypeAlias = np.ndarray[Any, Any]

@@ -13,7 +13,7 @@ Distances are squared, and are measured as a share of the distance between two u
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 from msgspec import Struct
@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensors
 
-Array = NDArray[Any]
+Array: TypeAlias = NDArray[Any]
 
 NEAR: Final = 0.25
 """Two rows of a stream are near copies below this distance, which is a correlation of 0.75."""

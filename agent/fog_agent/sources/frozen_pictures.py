@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 from av import VideoFrame
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fog_agent.sources.blank_pictures import CAPTION_ROWS, SAMPLE_SIDE
 
-Sample = NDArray[np.int16]
+Sample: TypeAlias = NDArray[np.int16]
 
 FROZEN_AFTER_S: Final = 60.0
 LOOK_EVERY_S: Final = 0.25

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-Thumbnail = NDArray[np.float32]
+Thumbnail: TypeAlias = NDArray[np.float32]
 """Its shape is (3, height, width), and its levels go to 255."""
-Mask = NDArray[np.bool_]
+Mask: TypeAlias = NDArray[np.bool_]
 
 THUMBNAIL_SIZE: Final = (64, 48)
 MIN_CONTRAST: Final = 10.0

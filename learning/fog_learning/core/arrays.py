@@ -6,7 +6,7 @@ An array belongs to the block that its name gives before the first dot.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 
@@ -14,7 +14,7 @@ from fog_common import buffers
 from fog_common.buffers import allocate
 from fog_common.wire import tensors
 
-Array = np.ndarray[Any, Any]
+Array: TypeAlias = np.ndarray[Any, Any]
 
 BFLOAT16: Final = np.dtype([("bfloat16", "<u2")])
 """numpy cannot compute with this type; its bits are only carried."""

@@ -11,7 +11,7 @@ section II.
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from fog_learning.protocols.offload.movement.problem import Floats
 from fog_sim.links import RAYLEIGH_QUADRATURE, CellModel, dbm_to_watts
 
-ScalarOrArray = float | Floats
+ScalarOrArray: TypeAlias = float | Floats
 BISECTION_STEPS: Final = 50
 """Steps of the search for a power, each of which halves its interval."""
 

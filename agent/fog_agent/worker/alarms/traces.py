@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import isfinite
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 from msgspec import Struct
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from fog_common.wire.data.evidence import MAX_POINTS, MAX_QUANTITIES, Evidence, QuantityCurve
 
-Point = NDArray[np.float32]
+Point: TypeAlias = NDArray[np.float32]
 MAX_POINTS_PER_STEP: Final = 3
 JUMP_SHARE: Final = 0.25
 """A reading jumps if it leaves the range of the last two points by more than this share of that range."""

@@ -8,7 +8,7 @@ Nothing is trained here.
 from __future__ import annotations
 
 from statistics import fmean
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 from msgspec import Struct
@@ -26,7 +26,7 @@ from fog_learning.protocols.offload.movement.problem import (
     movement_problem,
 )
 
-LinkEnds = NDArray[np.int64]
+LinkEnds: TypeAlias = NDArray[np.int64]
 """The (sender, receiver) of each directed link, with shape [L, 2]."""
 Setting = Literal["A", "B", "C", "D"]
 SETTINGS: Final[dict[Setting, str]] = {

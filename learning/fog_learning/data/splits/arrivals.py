@@ -7,14 +7,14 @@ and `rate` is the distribution of the count per interval.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Arrivals
 
-Rows = np.ndarray[Any, Any]
+Rows: TypeAlias = np.ndarray[Any, Any]
 
 
 def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:

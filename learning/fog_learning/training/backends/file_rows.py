@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 from msgspec import UNSET
@@ -34,7 +34,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.job.views import describe_shape_mismatch
 from fog_learning.models.layers import Shape
 
-Index = np.ndarray[Any, Any]
+Index: TypeAlias = np.ndarray[Any, Any]
 """A numpy array, which holds row indices unless its name says otherwise."""
 
 
