@@ -18,10 +18,10 @@ from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.serving.deployment import EarlyExit, Export
 from fog_learning.serving.export.files import ExportFiles
 from support.chain import ENTRY, cut_evenly
-from support.exported import small_export
+from support.exported import export_source, small_export
 from support.releases import AFTER_0_4_0
 from support.serving import serving_job
-from support.split import SplitWorld, cnn, is_correct_answer, picture_request
+from support.split import SplitWorld, is_correct_answer, picture_request
 
 WRITE_EXPORTS = """
 import msgspec, pathlib
@@ -59,7 +59,7 @@ def test_a_pushed_file_gets_blocks_and_answers_along_a_chain(folder: Path) -> No
     world.settle()
     new = stored_export(world)
     assert not old.blocks and (new.whole, new.signature) == (old.whole, old.signature)
-    assert new.memory == cnn().export.memory != old.memory
+    assert new.memory == export_source((folder / old.whole.digest).read_bytes()).export.memory != old.memory
     assert world.cut().taken.startswith("b1 on pi-1, b2")
     assert is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))
 

@@ -1,5 +1,6 @@
 """The ε of a model's whole lineage: its bound, and how it gets from the nodes' noise to model cards and the CLI."""
 
+from collections import defaultdict
 from random import Random
 
 import msgspec
@@ -135,7 +136,7 @@ def test_row_level_and_node_level_privacy_have_no_common_epsilon():
 
 class Registry(ModelRegistry):
     def __init__(self):
-        super().__init__({}, EffectQueue())
+        super().__init__(defaultdict(dict), EffectQueue())
 
     def stored(self, name="m", model=None, privacy=OLD_PRIVACY, learner=UNSET, lineage=UNSET, **fields):
         card = ModelCard(job=name, model=model or {}, privacy=privacy, learner=learner, lineage=lineage)
