@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -98,6 +98,17 @@ def find_decimal(file: TableSource, position: int) -> str | None:
         marks = (detect_decimal_marks(map(str.strip, texts.unique().to_pylist())) for texts in columns)
         found[position] = next((max(shown) for shown in marks if shown), None)
     return found[position]
+
+
+def has_late_comma(file: TableSource, position: int) -> bool:
+    """Whether a column's decimal commas come only after batches with points, in which 1.500 is read as 1.5."""
+    from pyarrow import compute
+
+    if file.decimal or file.default_decimal != "." or find_decimal(file, position) != ",":
+        return False
+    columns = (file.as_text(position, batch.columns[0]) for batch in file.batches([position], ReadReport()))
+    early = takewhile(lambda texts: not compute.match_substring(texts, ",").true_count, columns)
+    return any(compute.match_substring(texts, ".").true_count for texts in early)
 
 
 def sample_of(sources: Sources) -> tuple[Sources, int]:

@@ -20,7 +20,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import parse_plain_numbers, without_texts
-from fog_learning.data.tables.reader.parts import HeldRows, find_decimal, parts_of
+from fog_learning.data.tables.reader.parts import HeldRows, find_decimal, has_late_comma, parts_of
 from fog_learning.data.tables.reader.size import MemoryBudget, check_distinct_texts_fit
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Column, Table
@@ -104,12 +104,16 @@ class _FileColumns:
         """Return a column of `texts` as numbers, with a note. A part asks its file if the decimal mark is unclear."""
         source, texts = self.source, self.text(position)
         try:
-            return typed.parse_numbers(texts, configured_decimal, source.decimal, source.default_decimal)
+            values, note = typed.parse_numbers(texts, configured_decimal, source.decimal, source.default_decimal)
         except typed.Wrong as error:
             if not (error.ambiguous and isinstance(source, HeldRows)):
                 raise
             decimal = find_decimal(source.origin, self.positions[position])
-            return typed.parse_numbers(texts, configured_decimal, decimal, source.default_decimal)
+            values, note = typed.parse_numbers(texts, configured_decimal, decimal, source.default_decimal)
+        if note and isinstance(source, HeldRows) and has_late_comma(source.origin, self.positions[position]):
+            reason = "the first rows have no decimal comma, but later ones do; set data.format.decimal to '.' or ','"
+            raise typed.Wrong(0, reason, reason, ambiguous=True)
+        return values, note
 
 
 class _RowLocator:

@@ -512,6 +512,14 @@ def test_parts_give_the_rows_or_the_error_of_the_whole_table(
     assert outcome(open_table([file]).parts()) == whole
 
 
+def test_parts_never_read_a_point_in_two_ways(tmp_path: Path, small_parts: None):
+    (file := tmp_path / "t.tsv").write_text("a\tb\n" + "1\t1.500\n" * 3000 + "1\t2,5\n")
+    with pytest.raises(DataError, match=r"set data\.format\.decimal"):
+        [part.read({1: None}) for part in open_table([file]).parts()]
+    for part in open_table([file], TableFormat(decimal=",")).parts():
+        assert part.read({1: None}).columns[1].values[0] == 1500
+
+
 def test_all_parts_read_day_and_month_in_the_order_that_a_later_one_shows(tmp_path: Path, small_parts: None):
     (file := tmp_path / "t.csv").write_text("time,a\n" + "01/02/1970,1\n" * 40 + "13/02/1970,1\n")
     assert read_parts(file)[0][0] == 31 * 86400
