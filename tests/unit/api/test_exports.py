@@ -384,6 +384,25 @@ def test_a_quantity_that_the_first_part_lacks_is_learned(tmp_path, monkeypatch):
     assert dict(zip(reader.features, last.values[-1], strict=True)) == {tag: value(MINUTES - 1, tag) for tag in LEVELS}
 
 
+def test_a_slow_sensor_that_has_died_is_not_held_through_later_parts(tmp_path, monkeypatch):
+    monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
+    files = [tmp_path / f"{part}.csv" for part in range(6)]
+    for part, file in enumerate(files):
+        lines = [
+            f"{START + timedelta(minutes=at)},{tag},{value(at // step % MINUTES, tag)}"
+            for at in range(100 * part, 100 * part + 100)
+            for tag, step, end in (("FT1", 1, 600), ("P_ein", 5, 400), ("Öl", 50, 100))
+            if at % step == 0 and at < end
+        ]
+        file.write_text("\n".join(["time,tag,value", *lines, ""]))
+    reader = MachineReader(files, LoadOptions(labelled=False, windows=Windowing(10, 1, "time")))
+    is_missing = dict(
+        zip(reader.features, np.isnan(np.vstack([rows.values for rows in reader.groups()])).T, strict=True)
+    )
+    assert np.flatnonzero(is_missing["P_ein"]).tolist() == [*range(408, 600)]
+    assert not is_missing["Öl"].any()
+
+
 def test_the_status_of_opc_hides_the_readings_of_any_sensor(tmp_path):
     lines = [
         f"{START + timedelta(minutes=at)},{value(at, 'FT1')},{'Bad' if at in OUTAGE else 'Good'}"

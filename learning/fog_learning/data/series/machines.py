@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +22,7 @@ from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.series.columns import NoUsableRowsError, Purpose, SeriesColumns, open_series, read_open_series
 from fog_learning.data.series.quality import MAX_MARKS, MarkTallies
+from fog_learning.data.series.resampling import RHYTHM_READINGS, overdue_rows
 from fog_learning.data.tables.dataset import table_conventions
 from fog_learning.data.tables.long_layout import quantity_columns
 from fog_learning.data.tables.reader import TableFiles
@@ -87,6 +89,29 @@ def rows_by_group(columns: SeriesColumns, features: Sequence[str]) -> Iterator[G
         yield GroupRows(group, machine_of_group(group, columns.windowing), rows, times, values.T, runs[first:end])
 
 
+class _HeldReadings:
+    """Lets the quantities of a group keep their values from the part before, until they have a reading or are overdue."""
+
+    def __init__(self, windowing: Windowing) -> None:
+        self._windowing = windowing
+        self._last: Array | float = np.nan
+        self._changes = defaultdict[int, Array](lambda: np.empty((0, 2)))
+        """The times and values of each quantity's latest changes. A part has too few to show a slow sensor's timer."""
+
+    def continue_in(self, part: GroupRows) -> None:
+        period, may_pause = self._windowing.period, self._windowing.gap or self._windowing.changes_only
+        is_waiting = np.logical_and.accumulate(np.isnan(part.values))
+        np.copyto(part.values, self._last, where=is_waiting)
+        for index, values in enumerate(() if may_pause else part.values.T):
+            earlier, waiting = self._changes[index], np.flatnonzero(is_waiting[:, index])
+            values[waiting[overdue_rows(np.rint(part.times[waiting] / period), *earlier.T, period)]] = np.nan
+            rows = np.flatnonzero(~is_waiting[:, index] & (np.diff(values, prepend=np.nan) != 0))[
+                -RHYTHM_READINGS - 2 :
+            ]
+            self._changes[index] = np.vstack([earlier, np.c_[part.times[rows], values[rows]]])[-RHYTHM_READINGS - 2 :]
+        self._last = part.values[-1].copy()
+
+
 class MachineReader:
     """Reads a table for training. `first` is its first part, which settles the period."""
 
@@ -116,13 +141,11 @@ class MachineReader:
         """Yield each group of each part. It can be called once."""
         windowing = self.first.windowing
         columns, earlier_rows = self.first, 0
-        held: dict[str, Array] = {}
+        held = defaultdict[str, _HeldReadings](lambda: _HeldReadings(windowing))
         while True:
             for found in rows_by_group(columns, self.features):
-                if windowing.resampled:  # a quantity keeps its value from the part before until it has a reading
-                    is_waiting = np.logical_and.accumulate(np.isnan(found.values))
-                    np.copyto(found.values, held.get(found.group, np.nan), where=is_waiting)
-                    held[found.group] = found.values[-1].copy()
+                if windowing.resampled:
+                    held[found.group].continue_in(found)
                 yield found if windowing.time else found._replace(times=found.times + earlier_rows)
             earlier_rows += columns.rows
             try:
