@@ -125,7 +125,7 @@ def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
             "restored_total": 1.0,
             refused_counter("late", "updates"): float(int(seconds / 3)),
             refused_counter("late", "rows"): 1e6,
-            "repeated_letters": 9.0,
+            "resent_offers": 9.0,
             "cpu_seconds": seconds * 0.7,
             LINK_SENT_COUNTER: up_bytes * 11.0,
             LINK_RECEIVED_COUNTER: up_bytes * 10.5,

@@ -193,9 +193,8 @@ class Endpoint:
         self.counters = Counter[str]()
         """Counts of events.
 
-        The keys are repaired_chunks, repeated_letters (offers sent again), casts_repaired (frames broadcast again),
-        probes, repeated_offers (offers received again), duplicate_chunks and idle_dropped (incoming messages that
-        stopped making progress).
+        The keys are repaired_chunks, resent_offers, rebroadcast_frames, probes, repeated_offers (offers received
+        again), duplicate_chunks and idle_dropped (incoming messages that stopped making progress).
         """
         self.rejected: dict[str, int] = {}
         """The number of dropped frames for each reason."""

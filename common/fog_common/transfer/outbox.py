@@ -245,7 +245,7 @@ class Outbox:
         message.offer_received = False
         message.refused_view = None
         message.probe_at = math.inf
-        self.counters["repeated_letters"] += 1  # "letter" is an older word for a message
+        self.counters["resent_offers"] += 1
         if message.broadcast is not None:
             if not message.broadcast.offer_due:
                 message.broadcast.record_missing_offer(connection.peer)

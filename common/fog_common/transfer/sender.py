@@ -362,7 +362,7 @@ class Sender:
 
     def _plan_repairs(self, broadcast: OutgoingBroadcast) -> None:
         if rebroadcast_count := broadcast.plan_repairs():
-            self.outbox.counters["casts_repaired"] += rebroadcast_count
+            self.outbox.counters["rebroadcast_frames"] += rebroadcast_count
         self.outbox.ready_broadcasts[broadcast.id] = broadcast
         for message in broadcast.members.values():
             self.outbox.ready_connections[message.connection.peer] = message.connection

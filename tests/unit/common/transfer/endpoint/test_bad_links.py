@@ -232,7 +232,7 @@ def test_late_answers_to_earlier_probes_repeat_nothing():
     net.run(1.0)
     tap.budget = None
     net.run()
-    assert ada.endpoint.counters["repeated_letters"] == 1
+    assert ada.endpoint.counters["resent_offers"] == 1
     assert sum(tap.sizes) == 20_000
 
 

@@ -67,7 +67,7 @@ def test_chunks_that_one_member_misses_go_to_it_alone() -> None:
     )
     net.run()
     assert len(ada.acked) == 4
-    assert "casts_repaired" not in ada.endpoint.counters
+    assert "rebroadcast_frames" not in ada.endpoint.counters
     assert ada.endpoint.counters["repaired_chunks"] == 10
     assert net.payload_bytes["cast"] < 1.02 * model.size
 
@@ -85,7 +85,7 @@ def test_chunks_that_many_miss_are_broadcast_again() -> None:
     )
     net.run()
     assert len(ada.acked) == 4
-    assert ada.endpoint.counters["casts_repaired"] == 3
+    assert ada.endpoint.counters["rebroadcast_frames"] == 3
     assert "repaired_chunks" not in ada.endpoint.counters
 
 
