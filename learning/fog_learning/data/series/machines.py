@@ -104,7 +104,8 @@ class _HeldReadings:
         np.copyto(part.values, self._last, where=is_waiting)
         for index, values in enumerate(() if may_pause else part.values.T):
             earlier, waiting = self._changes[index], np.flatnonzero(is_waiting[:, index])
-            values[waiting[overdue_rows(np.rint(part.times[waiting] / period), *earlier.T, period)]] = np.nan
+            is_overdue = overdue_rows(np.rint(part.times[waiting] / period), earlier[:, 0], earlier[:, 1], period)
+            values[waiting[is_overdue]] = np.nan
             rows = np.flatnonzero(~is_waiting[:, index] & (np.diff(values, prepend=np.nan) != 0))[
                 -RHYTHM_READINGS - 2 :
             ]
