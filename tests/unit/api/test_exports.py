@@ -384,14 +384,15 @@ def test_a_quantity_that_the_first_part_lacks_is_learned(tmp_path, monkeypatch):
     assert dict(zip(reader.features, last.values[-1], strict=True)) == {tag: value(MINUTES - 1, tag) for tag in LEVELS}
 
 
-def test_a_slow_sensor_that_has_died_is_not_held_through_later_parts(tmp_path, monkeypatch):
+@pytest.mark.parametrize("death", [350, 400, 410])
+def test_a_slow_sensor_that_has_died_is_left_out_as_if_the_log_were_read_whole(tmp_path, monkeypatch, death):
     monkeypatch.setattr(TableFiles, "is_large", lambda source: True)
     files = [tmp_path / f"{part}.csv" for part in range(6)]
     for part, file in enumerate(files):
         lines = [
             f"{START + timedelta(minutes=at)},{tag},{value(at // step % MINUTES, tag)}"
             for at in range(100 * part, 100 * part + 100)
-            for tag, step, end in (("FT1", 1, 600), ("P_ein", 5, 400), ("Öl", 50, 100))
+            for tag, step, end in (("FT1", 1, 600), ("P_ein", 5, death), ("Öl", 50, 100))
             if at % step == 0 and at < end
         ]
         file.write_text("\n".join(["time,tag,value", *lines, ""]))
@@ -399,7 +400,7 @@ def test_a_slow_sensor_that_has_died_is_not_held_through_later_parts(tmp_path, m
     is_missing = dict(
         zip(reader.features, np.isnan(np.vstack([rows.values for rows in reader.groups()])).T, strict=True)
     )
-    assert np.flatnonzero(is_missing["P_ein"]).tolist() == [*range(408, 600)]
+    assert np.flatnonzero(is_missing["P_ein"]).tolist() == [*range(death + 8, 600)]
     assert not is_missing["Öl"].any()
 
 

@@ -6,7 +6,7 @@ A long table is always resampled to a wide one.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
@@ -79,6 +79,8 @@ class SeriesColumns:
     """The notes about what may make the model wrong."""
     notes: tuple[str, ...]
     counters_before_resampling: tuple[str, ...]
+    is_read: Mapping[str, Array] = field(default_factory=dict)
+    """As in `ResampledTable`."""
 
 
 def read_series(files: Sequence[Path], options: LoadOptions, windowing: Windowing, purpose: Purpose) -> SeriesColumns:
@@ -607,7 +609,7 @@ class _SeriesReader:
         result = self._in_order(
             new_table, resampled.steady_time, resampled.group, resampled.columns, features, left_out
         )
-        return replace(result, time=resampled.time)
+        return replace(result, time=resampled.time, is_read=resampled.is_read)
 
     def _in_order(
         self,

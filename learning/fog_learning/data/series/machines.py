@@ -92,24 +92,22 @@ def rows_by_group(columns: SeriesColumns, features: Sequence[str]) -> Iterator[G
 class _HeldReadings:
     """Lets the quantities of a group keep their values from the part before, until they have a reading or are overdue."""
 
-    def __init__(self, windowing: Windowing) -> None:
-        self._windowing = windowing
+    def __init__(self, features: Sequence[str]) -> None:
+        self._features = features
         self._last: Array | float = np.nan
-        self._changes = defaultdict[int, Array](lambda: np.empty((0, 2)))
-        """The times and values of each quantity's latest changes. A part has too few to show a slow sensor's timer."""
+        self._readings = defaultdict[str, Array](lambda: np.empty((0, 2)))
+        """The latest ones, with their rows counted back from the next part. A part has too few to show a slow timer."""
 
-    def continue_in(self, part: GroupRows) -> None:
-        period, may_pause = self._windowing.period, self._windowing.gap or self._windowing.changes_only
-        is_waiting = np.logical_and.accumulate(np.isnan(part.values))
-        np.copyto(part.values, self._last, where=is_waiting)
-        for index, values in enumerate(() if may_pause else part.values.T):
-            earlier, waiting = self._changes[index], np.flatnonzero(is_waiting[:, index])
-            is_overdue = overdue_rows(np.rint(part.times[waiting] / period), earlier[:, 0], earlier[:, 1], period)
-            values[waiting[is_overdue]] = np.nan
-            rows = np.flatnonzero(~is_waiting[:, index] & (np.diff(values, prepend=np.nan) != 0))[
-                -RHYTHM_READINGS - 2 :
-            ]
-            self._changes[index] = np.vstack([earlier, np.c_[part.times[rows], values[rows]]])[-RHYTHM_READINGS - 2 :]
+    def continue_in(self, part: GroupRows, columns: SeriesColumns) -> None:
+        np.copyto(part.values, self._last, where=np.logical_and.accumulate(np.isnan(part.values)))
+        may_pause, count = columns.windowing.gap or columns.windowing.changes_only, RHYTHM_READINGS + 2
+        for name, values in () if may_pause else zip(self._features, part.values.T, strict=True):
+            rows = np.flatnonzero(columns.is_read[name][part.rows] if name in columns.is_read else ())
+            readings = np.vstack([self._readings[name], np.c_[rows, values[rows]]])
+            if len(self._readings[name]):  # from `count` readings on, the part has found overdue rows by itself
+                end = rows[count] if len(rows) > count else len(values)
+                values[:end][overdue_rows(np.arange(end), *readings[: 2 * count].T, 1)] = np.nan
+            self._readings[name] = readings[-count:] - (len(values), 0)
         self._last = part.values[-1].copy()
 
 
@@ -142,11 +140,11 @@ class MachineReader:
         """Yield each group of each part. It can be called once."""
         windowing = self.first.windowing
         columns, earlier_rows = self.first, 0
-        held = defaultdict[str, _HeldReadings](lambda: _HeldReadings(windowing))
+        held = defaultdict[str, _HeldReadings](lambda: _HeldReadings(self.features))
         while True:
             for found in rows_by_group(columns, self.features):
                 if windowing.resampled:
-                    held[found.group].continue_in(found)
+                    held[found.group].continue_in(found, columns)
                 yield found if windowing.time else found._replace(times=found.times + earlier_rows)
             earlier_rows += columns.rows
             try:

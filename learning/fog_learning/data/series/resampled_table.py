@@ -13,7 +13,7 @@ from fog_learning.array_type import Array
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
-from fog_learning.data.series.resampling import overdue_rows, resample_series
+from fog_learning.data.series.resampling import overdue_rows, resample_series, rows_with_readings
 from fog_learning.data.series.timeline import (
     HOUR_S,
     format_duration,
@@ -39,6 +39,8 @@ class ResampledTable:
     """The same, but without going back at the end of summer time."""
     group: Column | None
     columns: dict[str, Column]
+    is_read: dict[str, Array]
+    """For each quantity, the mask of the rows whose value is new."""
     period: float
     warnings: list[str]
     notes: list[str]
@@ -104,7 +106,7 @@ def resample_table(
         name: _with_outages(timeline, readings[name], mask, period) for name, mask in bad.items() if mask.any()
     }
     finds_overdue = keeps_missing and not (windowing.gap or windowing.changes_only)
-    ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap, finds_overdue)
+    ticks, row_groups, values, is_read = _resample(timeline, [*readings.values()], features, period, gap, finds_overdue)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
     notes = [
@@ -127,6 +129,7 @@ def resample_table(
         replace(time, values=ticks * period),
         None if group is None else replace(group, values=row_groups),
         columns,
+        dict(zip(readings, is_read.T, strict=True)),
         period,
         warnings,
         notes,
@@ -177,15 +180,16 @@ def _check_size(location: object, timeline: _Timeline, rows: Array, period: floa
 
 def _resample(
     timeline: _Timeline, readings: list[Readings], features: int, period: float, gap: float, finds_overdue: bool
-) -> tuple[Array, Array, Array]:
-    """Return each new row's multiple of the period, its group, and its values."""
+) -> tuple[Array, ...]:
+    """Return each new row's multiple of the period, its group, its values, and which of them are new."""
     ordered = []
     for found in readings:
         order = np.argsort(timeline.ranks[found.rows], kind="stable")
         rows = found.rows[order]
         values = np.where(found.column.missing, np.nan, found.column.values)[order]
         ordered.append((timeline.groups[rows], timeline.times[rows], values))
-    parts = [(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros((0, len(readings))))]
+    empty = np.zeros((0, len(readings)))
+    parts = [(np.zeros(0, np.int64), np.zeros(0, np.int64), empty, empty.astype(bool))]
     for group in np.flatnonzero(np.bincount(np.concatenate([groups for groups, _, _ in ordered]))).tolist():
         quantities = []
         for groups, times, values in ordered:
@@ -194,9 +198,9 @@ def _resample(
         ticks, row_values = resample_series(quantities, features, period, gap)
         for column, quantity in zip(row_values.T, quantities[: features * finds_overdue], strict=False):
             column[overdue_rows(ticks, *quantity, period) & np.isfinite(column)] = np.nan
-        parts.append((ticks, np.full(len(ticks), group), row_values))
-    ticks, groups, row_values = map(np.concatenate, zip(*parts, strict=True))
-    return ticks, groups, row_values
+        is_read = np.stack([rows_with_readings(ticks, *quantity, period) for quantity in quantities], 1)
+        parts.append((ticks, np.full(len(ticks), group), row_values, is_read))
+    return tuple(map(np.concatenate, zip(*parts, strict=True)))
 
 
 def _to_column(original: Column, values: Array) -> Column:

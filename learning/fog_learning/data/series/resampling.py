@@ -156,6 +156,11 @@ def overdue_rows(ticks: Array, times: Array, values: Array, period: float) -> Ar
     return np.asarray(ticks * period > np.append(inf, due)[_ticks_of(times[2:], period).searchsorted(ticks, "right")])
 
 
+def rows_with_readings(ticks: Array, times: Array, values: Array, period: float) -> Array:
+    """Return the mask of the rows in which a quantity has a new reading."""
+    return np.diff(_ticks_of(times[np.isfinite(values)], period).searchsorted(ticks, "right"), prepend=0) > 0
+
+
 def _ticks_of(times: Array, period: float) -> Array:
     return np.asarray(np.ceil(times / period - _TOLERANCE), np.int64)
 
