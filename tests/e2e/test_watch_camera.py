@@ -146,8 +146,9 @@ def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still
         job = api.serve("stains", sources="gate", hold=1, alarm="stained", changes={"method.cut": "auto"}, timeout=300)
 
         def helpers():
-            (chain,) = [each.cut.taken for each in job.status().serving.nodes if each.cut]
-            return re.findall(r"on (agent-[234])", chain)
+            """There are none while the entry loads its blocks for another chain."""
+            chains = (each.cut.taken for each in job.status().serving.nodes if each.cut)
+            return re.findall(r"on (agent-[234])", " ".join(chains))
 
         def open_alarms():
             return [each for each in api.alarms.list() if each.model == "stains" and each.ended_at is None]
@@ -157,9 +158,9 @@ def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still
         camera.is_stained = True
         (alarm,) = eventually(open_alarms)
         assert eventually(lambda: api.alarms.evidence(alarm.number).photos)
-        lost = helpers()[0]
+        lost = eventually(helpers)[0]
         fleet.kill(lost)
-        eventually(lambda: helpers() and lost not in helpers())
+        eventually(lambda: (found := helpers()) and lost not in found)
         camera.is_stained = False
         eventually(lambda: not open_alarms())
         camera.is_stained = True
