@@ -1,5 +1,5 @@
 """A sealed fleet of commit 3eb31fd6b is upgraded in stages while it trains, serves and watches a pump, as
-docs/how-to/upgrade.md says. Then it is upgraded again, to today's code with a higher protocol number.
+docs/how-to/upgrade.md says. With `--tier chaos` it is upgraded again, to today's code with a higher protocol number.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from fog_testkit.fleets.cluster_faults import poll_in_background
 from fog_testkit.fleets.engines import scratch_folder, wait_until
 from foglearn.demo.plant import ALARM_TOPIC, Plant
 from foglearn.fleet.broker import Broker, find_mosquitto
+from support import few
 from support.broker import require_program
 from support.echo_server import fetch
 from support.paths import ROOT
@@ -141,7 +142,7 @@ def test_an_old_node_stays_on_watch_and_loses_no_alarm_while_the_fleet_is_upgrad
     ):
         with MixedFleet(folder, broker) as fleet:
             start_work(fleet)
-            for _ in (NEW, RAISED):
+            for _ in (NEW, RAISED) if few.tier == "chaos" else (NEW,):
                 upgrade_in_stages(fleet, plant)
             fleet.fogctl("job stop long")
             wait_until(lambda: fleet.fogctl("job status long")["state"] == "finished", "the end of the job")

@@ -6,6 +6,7 @@ from bench.sums import verdicts
 from bench.sums.machines import RULES, measure
 from bench.sums.replay import Replay
 
+from support.few import tiered_cases
 from support.real_data import real_data
 
 
@@ -25,7 +26,7 @@ def test_verdicts_quieten_a_server_that_was_mostly_in_alarm(monkeypatch):
     assert caught >= 1 and healthy_share <= 0.05  # without verdicts, 1 and 0.88
 
 
-@pytest.mark.parametrize(("name", "faults"), [("engines", 12), ("healthy-wells", 0)])
+@pytest.mark.parametrize(("name", "faults"), tiered_cases([("healthy-wells", 0), ("engines", 12)], 1, 1))
 def test_a_learning_period_ends_as_well_as_a_training(name, faults, monkeypatch):
     monkeypatch.setenv("FOGLEARN_DATA", str(real_data("faults").parent))
     (caught, false_alarms, healthy_share, _), _, _ = verdicts.measure(name, "watch")

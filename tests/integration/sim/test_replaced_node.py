@@ -19,6 +19,7 @@ from fog_common.wire.api.requests import (
 from fog_coordinator.alarms.lost_disks import SHOWN_S
 from fog_coordinator.attention.fleet import read_attention
 from fog_sim.disk import SimDisk
+from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW, LearningWorld
 
 WAYS = ["same name", "removed", "revoked"]
@@ -126,8 +127,10 @@ def test_a_new_board_goes_on_with_all_that_was_learned_and_what_is_gone_is_named
     assert not losses(world, SHOWN_S)
 
 
-@pytest.mark.parametrize("way", WAYS[:2])
-@pytest.mark.parametrize("dies_at_s", [400, 1100])
+@pytest.mark.parametrize(
+    ("way", "dies_at_s"),
+    tiered_cases([("same name", 1100), ("removed", 400), ("same name", 400), ("removed", 1100)], 2, 2),
+)
 def test_a_learning_period_goes_on_and_keeps_the_states_that_only_the_old_board_has_seen(world, way, dies_at_s):
     world.watch(1500.0)
     world.run_until(lambda: world.watch_status.state == "learning")

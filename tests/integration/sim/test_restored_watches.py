@@ -7,6 +7,7 @@ from copy import deepcopy
 import pytest
 
 from fog_common.wire.api.requests import CloseAlarms, ListMachines, ReopenAlarms
+from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW, LearningWorld
 from support.takeover_fleet import SharedLearningWorld
 
@@ -50,7 +51,7 @@ def has_caught_up(world):
     return status.state == "watching" and world.coordinator.core.models.get("m", status.version)
 
 
-@pytest.mark.parametrize("backup_at", ["no watch", "recording", "learning", "watching"])
+@pytest.mark.parametrize("backup_at", tiered_cases(["watching", "recording", "learning", "no watch"], 2, 2))
 def test_what_was_learned_and_answered_stays_and_verdicts_go_on_teaching(world, backup_at):
     world.wait(10)
     backup = back_up(world)

@@ -135,7 +135,7 @@ def test_a_lost_stage_moves_to_the_spare_or_else_the_others_take_its_blocks(coun
         assert [*after.values()] == [*before.values()] if count == 5 else len(after) == 3
 
 
-@pytest.mark.parametrize("blocks", [9, 16], ids=["swap", "side by side"])
+@pytest.mark.parametrize("blocks", [pytest.param(9, marks=pytest.mark.slow), 16], ids=["swap", "side by side"])
 def test_a_rollout_keeps_its_gates_although_no_board_holds_a_version(blocks):
     world = Boards(4, blocks)
     world.start_clients(clients=1)

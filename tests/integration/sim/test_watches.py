@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.requests import CloseAlarms, ListMachines, ReadRollout, RelearnMachine, ReopenAlarms, StopWatch
 from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_sim.faults import Fault, Schedule
+from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW, LearningWorld
 
 
@@ -164,7 +165,7 @@ def test_a_verdict_waits_for_its_node_and_holds_up_no_other(world):
 KILLS = (("kill_coordinator", ""), ("kill_agent", "node-1"), ("kill_worker", "node-1"), ("power_loss", "cloud-1"))
 
 
-@pytest.mark.parametrize(("kind", "node"), KILLS)
+@pytest.mark.parametrize(("kind", "node"), tiered_cases(KILLS, 2, 2))
 def test_a_kill_at_any_step_loses_no_verdict(world, kind, node):
     world.learned()
     for delay_s in range(0, 12, 3):
