@@ -106,7 +106,8 @@ class _HeldReadings:
             readings = np.vstack([self._readings[name], np.c_[rows, values[rows]]])
             if len(self._readings[name]):  # from `count` readings on, the part has found overdue rows by itself
                 end = rows[count] if len(rows) > count else len(values)
-                values[:end][overdue_rows(np.arange(end), *readings[: 2 * count].T, 1)] = np.nan
+                first = readings[: 2 * count]
+                values[:end][overdue_rows(np.arange(end), first[:, 0], first[:, 1], 1)] = np.nan
             self._readings[name] = readings[-count:] - (len(values), 0)
         self._last = part.values[-1].copy()
 
