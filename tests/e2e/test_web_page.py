@@ -160,7 +160,6 @@ def test_the_page_stays_when_a_serving_job_stops_during_a_poll(visitor, fogctl, 
 
     visitor.context.route("**/rollout.status?*", stop_first, times=1)
     expect(visitor.card("Rollout")).to_contain_text("The job no longer serves.")
-    assert "status of 403" in visitor.errors.pop()
 
 
 @slow

@@ -35,7 +35,9 @@ class BrowserUser:
         self.context.set_default_timeout(TIMEOUT_MS)
 
         def on_console(message):
-            if message.type == "error":
+            # Chromium logs every refusal. The page expects this one from a job that stops during a poll.
+            is_expected = "/rollout.status?" in message.location["url"] and "status of 403" in message.text
+            if message.type == "error" and not is_expected:
                 self.errors.append(message.text)
 
         def on_dialog(dialog):
