@@ -204,6 +204,10 @@ class Data(StrictStruct):
     """
     ignore: list[str] = []
     """Columns to leave out of the features."""
+    conditions: list[str] = []
+    """For the model `baseline`, the quantities that the machine does not decide, such as the weather and the load. They
+    raise no alarm, and the others are judged by what they leave unexplained.
+    """
     columns: Literal["as_written"] | UnsetType = UNSET
     """With `as_written`, every column of a CSV file except the label is a feature, in the order of the file. That order
     must then be the same on all nodes.

@@ -264,7 +264,12 @@ class AlarmService:
             feed.sensitivity.learned_thresholds = settings.thresholds
             feed.sensitivity.by_series = {
                 series: SeriesSettings(
-                    each.threshold, each.hold_s, each.silenced_until - ahead_s, bool(each.learning), each.is_in_alarm
+                    each.threshold,
+                    each.hold_s,
+                    each.silenced_until - ahead_s,
+                    bool(each.learning),
+                    each.is_in_alarm,
+                    each.released,
                 )
                 for series, each in by_series.items()
             }

@@ -20,6 +20,9 @@ class SeriesSettings(NamedTuple):
     """By `time.monotonic`."""
     is_learning: bool = False
     is_in_alarm: bool = False
+    released: tuple[int, ...] = ()
+    handover: bytes = b""
+    """The latest of another node's `Sensitivity.handovers` for this machine."""
 
 
 DEFAULT_SETTINGS: Final = SeriesSettings()
@@ -34,6 +37,8 @@ class Sensitivity:
         self.by_series: Mapping[str, SeriesSettings] = {}
         self.learned_thresholds: Mapping[int, float] = {}
         """By version."""
+        self.handovers: Mapping[str, bytes] = {}
+        """By series, what a node that takes it over needs: its recent baseline and its standing changes."""
         self._applied: Mapping[str, SeriesSettings] = {}
         self._deadband = Deadband()
         self.place = MachinePlace()

@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-AlarmKind = Literal["anomaly", "class", "unwatched", "unreachable"]
+AlarmKind = Literal["anomaly", "slow", "class", "unwatched", "unreachable"]
 Verdict = Literal["normal", "fault", "expected"]
 MachineState = Literal[
     "alarm",

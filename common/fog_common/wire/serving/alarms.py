@@ -42,8 +42,11 @@ CONSENT_LINE: Final = "alarms: {evidence_days: 30}"
 Score = Annotated[float, Meta(ge=0, le=MAX_SCORE)]
 """As a multiple of the threshold."""
 ThresholdFactor = Annotated[float, Meta(ge=0.01, le=1e6)]
+ChangeId = NonNegativeInt
+"""Names a change that stands. It is the same after a restart, and on a node that takes the machine over."""
 HoldTime = Annotated[float, Meta(ge=0, le=86_400)]
-EpisodeKind = Literal["anomaly", "class", "unwatched"]
+EpisodeKind = Literal["anomaly", "slow", "class", "unwatched"]
+"""An `anomaly` is a sudden change, and `slow` is a slow one."""
 ReportedState = Literal["alarm", "unwatched", "unsettled", "partial", "unlearned", "starting", "watched", "normal"]
 
 
@@ -79,6 +82,9 @@ class Episode(Struct, frozen=True, kw_only=True, omit_defaults=True):
     peak_at: Time = 0.0
     causes: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_CAUSES)] = ()
     reason: Problem = ""
+    """Why nothing watches, or the trend of a slow change."""
+    change: ChangeId = 0
+    """It is set once the machine is like its recent days, so that the episode only stands, and the next fault is another."""
     span_s: Annotated[float, Meta(ge=0, le=MAX_SPAN_S)] = 0.0
     """How far the model looks back, which is two cycles if the machine has any, plus the hold time."""
 
@@ -129,6 +135,8 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
     """Until a served version has seen all of it."""
     is_in_alarm: bool = False
     """Whether an anomaly goes on that only other nodes have reported."""
+    released: Items[ChangeId] = ()
+    """The changes whose alarms a person has ended without teaching them."""
     forgotten_at: Time | None = None
     """The node leaves the machine out until it sends again. Another time is another order."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import sqrt
 from typing import Final
 
@@ -18,6 +19,8 @@ TIGHT_SHRINKAGE: Final = 0.01
 """The same for levels whose relations hold in every block, as those of a pump at a changing load do."""
 WANDER: Final = 0.3
 """How much a feature is distrusted if it differs more between the blocks than within them."""
+RIDGE: Final = 0.01
+"""The share that is added to the variance of each condition before the other features are regressed on it."""
 QUANTILE: Final = 0.99
 MARGIN: Final = 2.0
 MIN_THRESHOLD: Final = 16.0
@@ -48,17 +51,29 @@ def noise_threshold(features: float) -> float:
 
 
 class BlockGaussian:
-    """Takes the `block_sums` of (features - shift) / scale. `floor` is a variance that is added in those units."""
+    """Takes the `block_sums` of (features - shift) / scale. `floor` is a variance that is added in those units.
+
+    The quantities in `conditions` are not watched, and the others are judged by what a regression on them leaves over.
+    That is linear, so it is part of the whitening, whose columns for the conditions are 0.
+    """
 
     def __init__(
-        self, sums: Array, floor: Array | float, shift: Array, scale: Array, shrinkage: Array | float = SHRINKAGE
+        self,
+        sums: Array,
+        floor: Array | float,
+        shift: Array,
+        scale: Array,
+        shrinkage: Array | float = SHRINKAGE,
+        conditions: Sequence[int] = (),
     ) -> None:
-        self._sums, self._shift, self._scale = sums, shift, scale
+        self._sums, self._shift, self._scale, self._floor = sums, shift, scale, floor
+        self._is_condition = np.tile(np.isin(range(len(shift) // 2), conditions), 2)
         counts, mean, covariance = _moments(sums.sum(0))
         self.windows = float(counts.max())
-        self.variances = np.diag(covariance).clip(0) + floor
-        by_block = map(_moments, sums)
-        between = sum(count * (block_mean - mean) ** 2 for count, block_mean, _ in by_block) / counts.clip(1)
+        residuals = self._residuals(covariance)
+        self.variances = np.diag(residuals.T @ covariance @ residuals).clip(0) + floor
+        offsets = ((count, (block_mean - mean) * (count > 0)) for count, block_mean, _ in map(_moments, sums))
+        between = sum(count * (offset @ residuals) ** 2 for count, offset in offsets) / counts.clip(1)
         share = (between / self.variances).clip(0, 0.999)
         self._slack = floor + self.variances * (shrinkage + WANDER * (share / (1 - share)) ** 2)
 
@@ -79,10 +94,21 @@ class BlockGaussian:
     def _arrays(self, sums: Array) -> tuple[Array, Array]:
         """The whitening is symmetric, so each of its outputs still belongs to one feature, and can explain a score."""
         counts, mean, covariance = _moments(sums)
-        deviations = np.sqrt(self.variances + self._slack)
-        variances, axes = np.linalg.eigh((covariance + np.diag(self._slack)) / np.outer(deviations, deviations))
-        whitening = (axes / np.sqrt(variances.clip(TIGHT_SHRINKAGE / 2))) @ axes.T
-        return self._shift + mean * self._scale, whitening * ((counts > 0.5) / deviations / self._scale)[:, None]
+        residuals, deviations = self._residuals(covariance), np.sqrt(self.variances + self._slack)
+        covariance = residuals.T @ covariance @ residuals + np.diag(self._slack)
+        variances, axes = np.linalg.eigh(covariance / np.outer(deviations, deviations))
+        whitening = (axes / np.sqrt(variances.clip(TIGHT_SHRINKAGE / 2))) @ axes.T * ~self._is_condition
+        whitening = residuals @ (whitening * ((counts > 0.5) / deviations)[:, None])
+        return self._shift + mean * self._scale, whitening / self._scale[:, None]
+
+    def _residuals(self, covariance: Array) -> Array:
+        """Return the matrix that turns offsets from the mean into what the conditions leave unexplained."""
+        given = self._is_condition
+        residuals = np.diag(1.0 * ~given)
+        if given.any():
+            ridged = covariance + np.diag(RIDGE * np.diag(covariance).clip(0) + self._floor)
+            residuals[given] = -np.linalg.solve(ridged[np.ix_(given, given)], covariance[given] * ~given)
+        return residuals
 
 
 def _moments(sums: Array) -> tuple[Array, Array, Array]:

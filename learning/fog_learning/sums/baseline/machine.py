@@ -7,6 +7,7 @@ What is far from these is left out if it occurs once, and becomes a further stat
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -33,7 +34,7 @@ from fog_learning.sums.baseline.outliers import (
     stretches_of,
     windows_of,
 )
-from fog_learning.sums.baseline.outputs import scores_of
+from fog_learning.sums.baseline.outputs import arrays_of, scores_of
 from fog_learning.sums.baseline.regimes import regimes_of
 from fog_learning.sums.baseline.sampling import MachineSample, Points
 
@@ -71,8 +72,10 @@ class Finding(NamedTuple):
 class MachineFit:
     """`short` and `long` are the windows that were learned, and `scores` are those of the short ones."""
 
-    def __init__(self, sample: MachineSample, windowing: Windowing, has_timestamps: bool = True) -> None:
-        self.rows, self.cycle = sample.rows, sample.cycle
+    def __init__(
+        self, sample: MachineSample, windowing: Windowing, has_timestamps: bool = True, conditions: Sequence[int] = ()
+    ) -> None:
+        self.rows, self.cycle, self._conditions = sample.rows, sample.cycle, conditions
         self.findings: list[Finding] = []
         self._window_time = (windowing.length - 1) * (windowing.period or 1)
         self._brief_windows = 3 * windowing.length
@@ -139,9 +142,9 @@ class MachineFit:
             *steady, changing = map(common.where, regimes)
             # The windows of a change differ one after another, which is no drift either.
             parts = [*((each, blocks_of(each)) for each in steady), (changing, np.arange(len(changing.times)) % BLOCKS)]
-            return [_fit(*part, self._floor(STATE_FLOOR)) for part in parts if len(part[1])] + rare_states
+            return [self._fit(*part, self._floor(STATE_FLOOR)) for part in parts if len(part[1])] + rare_states
         return [
-            _fit(points.where(each), blocks[each], self._floor(shares)) for each in members if each.any()
+            self._fit(points.where(each), blocks[each], self._floor(shares)) for each in members if each.any()
         ] + rare_states
 
     def _are_glitches(self, group: list[Stretch]) -> bool:
@@ -160,7 +163,7 @@ class MachineFit:
         floor = np.nan_to_num(np.average((usual.features - mean) ** 2, 0, usual.weights)) + self._floor(FLOOR)
         is_changing = np.hsplit(excess[windows], 2)[1].max(1) > 0.2
         parts = (windows[~is_changing], windows[is_changing])
-        states = [_fit(points.where(part), blocks[part], floor) for part in parts if len(part)]
+        states = [self._fit(points.where(part), blocks[part], floor) for part in parts if len(part)]
         return states if scores_of(states, mean) > 1 else []
 
     def _fit_long(self, rows: int, period: float, has_timestamps: bool) -> Gaussian | None:
@@ -176,7 +179,7 @@ class MachineFit:
         stops = [stop._replace(start=stop.start - rows * period / 2, is_left_out=True) for stop in stops]
         self.findings += stops
         points = self.long = points.where(_outside(points, stops, rows * period))
-        model = _block_gaussian(points, blocks_of(points), floor)
+        model = self._block_gaussian(points, blocks_of(points), floor)
         distances = model.unseen_distances(points.features, blocks_of(points))
         threshold = threshold_of(distances, points.weights)
         # Uneven cycles raise the threshold so far that even a standstill stays below it. Then the margin gives way.
@@ -184,6 +187,23 @@ class MachineFit:
         if to_stop / STOP_SCORE > distances.max():
             threshold = min(threshold, to_stop / STOP_SCORE)
         return model.stored(threshold) if to_stop > threshold else None
+
+    def _block_gaussian(
+        self, points: Points, blocks: Array, floor: Array, shrinkage: Array | float = SHRINKAGE
+    ) -> BlockGaussian:
+        shift = np.nan_to_num(np.average(points.features, 0, points.weights))
+        sums = block_sums(points.features - shift, points.weights, blocks)
+        return BlockGaussian(sums, floor, shift, np.ones(len(shift)), shrinkage, self._conditions)
+
+    def _fit(self, points: Points, blocks: Array, floor: Array) -> Gaussian:
+        fitted = []
+        for shrinkage in (SHRINKAGE, TIGHT_SHRINKAGE):
+            model = self._block_gaussian(points, blocks, floor, np.repeat([shrinkage, SHRINKAGE], len(floor) // 2))
+            threshold = threshold_of(model.unseen_distances(points.features, blocks), points.weights)
+            fitted.append(model.stored(min(1e15, threshold)))
+        loose, tight = fitted
+        features = int(np.count_nonzero((np.ptp(points.features, axis=0) > 0) & arrays_of(loose)[1].any(0)))
+        return tight if tight.threshold <= min(MAX_TIGHT_RISE * loose.threshold, noise_threshold(features)) else loose
 
     def _standstill(self) -> Array:
         """Return the features of a long window in which the machine stays at the low point of its cycle."""
@@ -250,21 +270,3 @@ def _scales(points: Points) -> tuple[Array, Array]:
     levels = abs(bulk[0, : len(deviations)])
     tolerances = np.where(deviations > 0, 0, CONSTANT_TOLERANCE * np.where(levels > 1e-30, levels, 1))
     return np.append(deviations**2, deviations), np.append(tolerances**2, tolerances)
-
-
-def _block_gaussian(points: Points, blocks: Array, floor: Array, shrinkage: Array | float = SHRINKAGE) -> BlockGaussian:
-    shift = np.nan_to_num(np.average(points.features, 0, points.weights))
-    return BlockGaussian(
-        block_sums(points.features - shift, points.weights, blocks), floor, shift, np.ones(len(shift)), shrinkage
-    )
-
-
-def _fit(points: Points, blocks: Array, floor: Array) -> Gaussian:
-    fitted = []
-    for shrinkage in (SHRINKAGE, TIGHT_SHRINKAGE):
-        model = _block_gaussian(points, blocks, floor, np.repeat([shrinkage, SHRINKAGE], len(floor) // 2))
-        threshold = threshold_of(model.unseen_distances(points.features, blocks), points.weights)
-        fitted.append(model.stored(min(1e15, threshold)))
-    loose, tight = fitted
-    features = int(np.count_nonzero(np.ptp(points.features, axis=0) > 0))
-    return tight if tight.threshold <= min(MAX_TIGHT_RISE * loose.threshold, noise_threshold(features)) else loose

@@ -68,10 +68,11 @@ class NodeMachines:
         ]
         self.fits: dict[str, MachineFit] = {}
         self._too_short = []
+        conditions = [column for column, name in enumerate(self._features) if name in job.data.conditions]
         while samples:
             machine, sample = samples.popitem()
             if sample.short.points().weights.sum() >= MIN_WINDOWS:
-                self.fits[machine] = MachineFit(sample, self._windowing, self._has_timestamps)
+                self.fits[machine] = MachineFit(sample, self._windowing, self._has_timestamps, conditions)
             else:
                 self._too_short.append(machine)
         if not self.fits:
