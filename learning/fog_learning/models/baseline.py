@@ -33,7 +33,7 @@ from fog_learning.job.sums import BaselineParameters
 from fog_learning.models.layers import Flatten, Linear, NearestCentre, Shape
 from fog_learning.models.spec import Block, ModelSpec
 
-BASELINES_FORMAT: Final = 1
+BASELINES_FORMAT: Final = 2
 BASELINES_TENSOR: Final = "baselines"
 """The one tensor of a result, whose bytes are a `FleetBaselines` in msgpack."""
 MAX_STATES: Final = 6
@@ -122,6 +122,8 @@ class FleetBaselines(Struct, frozen=True):
     format: int = BASELINES_FORMAT
     fleet_rows: Amount = 0.0
     """In a refitted version, how many rows the fleet's baseline is from."""
+    conditions: Columns = ()
+    """The quantities of `data.conditions`, by which the others are judged."""
 
     def baseline_of(self, machine: MachineBaseline) -> Baseline:
         return machine.own if machine.own and machine.uses_own else self.fleet
@@ -145,7 +147,7 @@ class FleetBaselines(Struct, frozen=True):
             )
             for each in self.machines
         )
-        return Baselines(tuple(machines), self.fleet.long_rows, self.optional)
+        return Baselines(tuple(machines), self.fleet.long_rows, self.optional, self.conditions)
 
 
 class _Header(Struct):
@@ -173,7 +175,8 @@ def read_baselines(path: str, content: tensors.Buffer, inputs: Inputs) -> FleetB
         raise ConfigError(f"{path}: its inputs are no windows of readings; fetch the result again")
     model = decode_stored(path, content, BASELINES_TENSOR, BASELINES_FORMAT, FleetBaselines)
     machines_fit = all(machine.fits(quantities) for machine in model.machines)
-    if not (machines_fit and model.fleet.fits(quantities) and max(model.optional, default=0) < quantities):
+    has_columns = max(model.optional, default=0) < quantities and {*model.conditions} < {*range(quantities)}
+    if not (machines_fit and model.fleet.fits(quantities) and has_columns):
         raise ConfigError(f"{path}: its baselines are not those of {quantities} quantities; fetch the result again")
     return model
 

@@ -60,6 +60,8 @@ class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):
     """That of the fleet's baseline."""
     optional: Columns = ()
     """The columns that some machine lacks."""
+    conditions: Columns = ()
+    """The columns that raise no alarm, and by which the others are judged."""
 
     @cached_property
     def numbers(self) -> dict[str, int]:

@@ -50,12 +50,18 @@ class ReadingsFitter:
     """`fit` is that of the latest `learn`. `read_first` gives the machine's rows in the first recording."""
 
     def __init__(
-        self, windowing: Windowing, features: tuple[str, ...], limit: int, read_first: Callable[[], Sequence[GroupRows]]
+        self,
+        windowing: Windowing,
+        features: tuple[str, ...],
+        limit: int,
+        read_first: Callable[[], Sequence[GroupRows]],
+        conditions: Sequence[int] = (),
     ) -> None:
         self.is_safe: IsSafe = lambda _: True
         self._features_of = lru_cache(CACHED_INPUTS)(lambda content: features_of(unpack_inputs(content)))
         self.fit: MachineFit | None = None
         self._windowing, self._features, self._limit, self._read_first = windowing, features, limit, read_first
+        self._conditions = conditions
         self._sample: MachineSample | None = None
         """What `visits` has read for the next `learn`."""
 
@@ -123,7 +129,8 @@ class ReadingsFitter:
         return table[..., columns].reshape(len(rows), 2, -1).swapaxes(0, 1)
 
     def _fit_of(self, sample: MachineSample) -> MachineFit | None:
-        return MachineFit(sample, self._windowing) if sample.short.points().weights.sum() >= MIN_WINDOWS else None
+        has_enough = sample.short.points().weights.sum() >= MIN_WINDOWS
+        return MachineFit(sample, self._windowing, conditions=self._conditions) if has_enough else None
 
     def _leave_out(self, sample: MachineSample, lesson: Lesson) -> None:
         """Its alarm may have ended early, because a refit had learned it before anybody looked."""

@@ -65,8 +65,8 @@ class Offer(Struct, frozen=True):
 class FleetSums:
     """The sums of a job with these inputs. An axis of length 2 is for the short and the long windows."""
 
-    def __init__(self, inputs: Inputs) -> None:
-        self._quantities = len(inputs.features)
+    def __init__(self, inputs: Inputs, conditions: tuple[int, ...] = ()) -> None:
+        self._quantities, self._conditions = len(inputs.features), conditions
         self._shift = np.append(inputs.shift, np.zeros(self._quantities))
         self._scale = np.append(inputs.divide, np.sqrt(inputs.divide))
 
@@ -98,6 +98,7 @@ class FleetSums:
                 np.repeat(floor, self._quantities),
                 self._shift,
                 self._scale,
+                conditions=self._conditions,
             )
             for products, floor in zip(sums["products"], (FLOOR, LONG_FLOOR), strict=True)
         ]
@@ -123,7 +124,10 @@ class FleetSums:
         if machines:
             coverage = _total(machines)
         optional = {*np.flatnonzero(sums["lacking"] > 0.5).tolist()}.union(*(machine.lacks for machine in machines))
-        return FleetBaselines(fleet, tuple(machines), tuple(sorted(optional)), len(machines) or machine_count, coverage)
+        model = FleetBaselines(
+            fleet, tuple(machines), tuple(sorted(optional)), len(machines) or machine_count, coverage
+        )
+        return replace(model, conditions=self._conditions)
 
     def refitted(
         self, parent: FleetBaselines, sums: Arrays, histograms: Array, offers: Sequence[Offer]
@@ -139,7 +143,8 @@ class FleetSums:
             fleet, fleet_rows = learned.fleet, min(rows, 1e15)
         members = tuple(machines.values())
         optional = tuple(sorted({*parent.optional}.union(*(each.lacks for each in members))))
-        return FleetBaselines(fleet, members, optional, len(members), _total(members), fleet_rows=fleet_rows)
+        model = FleetBaselines(fleet, members, optional, len(members), _total(members), fleet_rows=fleet_rows)
+        return replace(model, conditions=parent.conditions)
 
 
 def _total(machines: Sequence[MachineBaseline]) -> Coverage:

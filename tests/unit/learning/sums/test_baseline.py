@@ -204,7 +204,8 @@ def test_damaged_baselines_are_refused_in_an_update_and_in_a_result(tmp_path):
             trained.server.run("accumulate", "s", inputs, {"n": 1})
     for changed, error in (
         (replace(model, optional=(3,)), "not those of 3"),
-        (replace(model, format=2), "format"),
+        (replace(model, format=3), "format"),
+        (replace(model, conditions=(99,)), "not those of"),
         (7, "damaged"),
     ):
         content = Arrays({"baselines": np.frombuffer(msgspec.msgpack.encode(changed), np.uint8)}).encode()

@@ -16,7 +16,7 @@ from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.core.arrays import Arrays
 from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines, MachineBaseline
 from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, Offer, histograms_of
-from fog_learning.training.backends.baseline.recording import NodeMachines
+from fog_learning.training.backends.baseline.recording import NodeMachines, condition_columns
 from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.training.backends.data_checks import counter_problems
 
@@ -30,6 +30,10 @@ class BaselineBackend(BaselineRounds[Offer]):
     @cached_property
     def _machines(self) -> NodeMachines:
         return NodeMachines(self.job, self._paths, os.environ, self._place)
+
+    @property
+    def _fleet(self) -> FleetSums:
+        return FleetSums(self._job_inputs, condition_columns(self.job, self._job_inputs.features))
 
     def preflight(self) -> list[str]:
         if not (slots := sorted(self._slots.values())):
@@ -51,10 +55,10 @@ class BaselineBackend(BaselineRounds[Offer]):
         return sorted(self._machines.fits)[slots.index(slot) :: len(slots)]
 
     def _empty_sums(self) -> Mapping[str, Any]:
-        return FleetSums(self._job_inputs).empty()
+        return self._fleet.empty()
 
     def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[Offer]]:
-        fleet = FleetSums(self._job_inputs)
+        fleet = self._fleet
         sums, offers = fleet.empty(), []
         models = fleet.gaussians(first) if first else []
         shares_scores = "rating" not in self._withhold
@@ -74,4 +78,4 @@ class BaselineBackend(BaselineRounds[Offer]):
         return len(offer.histogram) == BIN_COUNT and offer.machine.fits(len(self._job_inputs.features))
 
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
-        return FleetSums(self._job_inputs).baselines(first, second["histograms"], offers)
+        return self._fleet.baselines(first, second["histograms"], offers)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -33,6 +33,10 @@ NODE_VALUES: Final = 2_000_000
 MACHINE_VALUES: Final = 400_000
 """The size of the samples of all machines together, and of one."""
 MAX_NAMED_FINDINGS: Final = 5
+
+
+def condition_columns(job: JobFile, features: Sequence[str]) -> tuple[int, ...]:
+    return tuple(column for column, name in enumerate(features) if name in job.data.conditions)
 
 
 class NodeMachines:
@@ -68,7 +72,7 @@ class NodeMachines:
         ]
         self.fits: dict[str, MachineFit] = {}
         self._too_short = []
-        conditions = [column for column, name in enumerate(self._features) if name in job.data.conditions]
+        conditions = condition_columns(job, self._features)
         while samples:
             machine, sample = samples.popitem()
             if sample.short.points().weights.sum() >= MIN_WINDOWS:

@@ -85,6 +85,7 @@ class RefitBackend(BaselineRounds[Offer]):
             self._job_inputs.features,
             limit,
             lambda: [each for each in self._first_rows if each.machine == data.series],
+            self._parent.conditions,
         )
         is_later = self.job.data.name == AFTER_RESTORE and machine.coverage.rows > 0
         refit = MachineRefit(
@@ -122,7 +123,7 @@ class RefitBackend(BaselineRounds[Offer]):
         return sums | {"machines": np.ones(1), "fitted": np.zeros(1)}
 
     def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[Offer]]:
-        fleet, offers = FleetSums(self._job_inputs), []
+        fleet, offers = FleetSums(self._job_inputs, self._parent.conditions), []
         sums = {**self._empty_sums(), "machines": np.zeros(1)}
         models = fleet.gaussians(first) if first and self._follows_recordings else []
         for machine, fit in self._refitted:
@@ -144,7 +145,7 @@ class RefitBackend(BaselineRounds[Offer]):
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
         histograms = second.get("histograms", np.zeros((2, BIN_COUNT)))
         sums = {**first, "machines": first["fitted"], "coverage": first["coverage"] * self._follows_recordings}
-        return FleetSums(self._job_inputs).refitted(self._parent, sums, histograms, offers)
+        return FleetSums(self._job_inputs, self._parent.conditions).refitted(self._parent, sums, histograms, offers)
 
 
 def _has_verdicts(machine: MachineBaseline) -> bool:
