@@ -19,6 +19,7 @@ from fog_common.wire.api.requests import (
     ListMachines,
     ReadAlarm,
     RelearnMachine,
+    ReleaseAlarms,
     ReopenAlarms,
     SilenceAlarms,
     TryNotifications,
@@ -129,6 +130,10 @@ class Alarms:
         """Take a verdict back, with what the model has learned from it. `wait` is as in `close`."""
         request = with_signatures(self._client, ReopenAlarms((alarm,)))
         return with_effects(self._client, self._client.ask(request), wait).alarms[0]
+
+    def release(self, alarm: int, *, note: str = "") -> Alarm:
+        """End an alarm that `stands` without teaching it, as after a repair. Only the job's owner or an admin may."""
+        return self._client.ask(ReleaseAlarms((alarm,), note)).alarms[0]
 
     def relearn(self, machine: str, *, seconds: float | None = None) -> tuple[Machine, ...]:
         """Begin a watched machine's learning period anew, as after a repair. By default it is as long as the watch's."""

@@ -24,7 +24,7 @@ from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.envelopes import open_envelope
 from fog_common.identity.example_channel import OneTimeKey, decrypt, encrypt
-from fog_common.wire.api.alarms import Alarm, Machine
+from fog_common.wire.api.alarms import MODEL_KINDS, Alarm, Machine
 from fog_common.wire.api.requests import ListJobs, ReadJob, ReadLoops, RelayExamples
 from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.serving import ServingNodeInfo
@@ -329,7 +329,7 @@ class Labeller:
 
     def evidence(self, client: Client, alarm: Alarm, erase: bool = False) -> Evidence:
         """Return an alarm's curves or photos, or erase them. If that fails, `problem` says why."""
-        if alarm.kind not in ("anomaly", "class"):
+        if alarm.kind not in MODEL_KINDS:
             return Evidence(problem="an alarm of this kind has no evidence")
         if alarm.evidence_problem:
             return Evidence(problem=alarm.evidence_problem)

@@ -552,6 +552,7 @@ def machine_panels() -> list[Json]:
             {
                 "state": (f"max by (machine, state) (fog_machine_state{J})", ""),
                 "in alarm": (f"fog_machine_in_alarm{J}", "bool_yes_no"),
+                "slow change": (f"fog_machine_slow_change{J}", "bool_yes_no"),
                 "score": (f"fog_machine_score{J}", "short"),
                 "open alarms": (f"fog_machine_open_alarms{J}", "short"),
                 "silenced": (f"fog_machine_silenced{J}", "bool_yes_no"),

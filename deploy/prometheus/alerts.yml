@@ -200,6 +200,15 @@ groups:
           summary: '{{ $labels.machine }} is in alarm.'
           description: '`fogctl alarms` shows since when and why.'
 
+      - alert: FogMachineSlowChange
+        expr: |
+          max by (fleet, site, job, machine) (max_over_time(fog_machine_slow_change[2m])) == 1
+            unless on (fleet, machine) max_over_time(fog_machine_silenced[2m]) == 1
+        labels: {severity: info}
+        annotations:
+          summary: '{{ $labels.machine }} has slowly moved away from what was learned.'
+          description: '`fogctl alarms` shows the trend.'
+
       - alert: FogMachineNotWatched
         # not if another node watches it
         expr: |

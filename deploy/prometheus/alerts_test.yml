@@ -468,6 +468,19 @@ tests:
         eval_time: 9m
         exp_samples: [{labels: '{}', value: 60}]
 
+  - name: a slow change pages nobody
+    interval: 1m
+    input_series:
+      - {series: 'fog_machine_slow_change{machine="pump"}', values: '1x2'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: FogMachineSlowChange
+        exp_alerts:
+          - exp_labels: {severity: info, machine: pump}
+            exp_annotations:
+              summary: 'pump has slowly moved away from what was learned.'
+              description: '`fogctl alarms` shows the trend.'
+
   - name: an alarm alerts only once its silence has ended
     interval: 1m
     input_series:

@@ -42,8 +42,8 @@ class AlarmSender:
         """The revisions that the coordinator has, until the caller takes them."""
         self._node = node
         self._pending = {episode.key: episode for episode in unsent}
-        self._ongoing: dict[tuple[str, MachineId, str], Episode] = {}
-        """By model, machine and kind. A coordinator that was restored from a backup asks for them again."""
+        self._ongoing: dict[tuple[str, MachineId, str, int], Episode] = {}
+        """By model, machine, kind and change. A coordinator that was restored from a backup asks for them again."""
         self._workers: dict[str, tuple[float, WatchReport]] = {}
         self._number = first_number
         self._unconfirmed: dict[int, tuple[float, list[Episode]]] = {}
@@ -61,10 +61,11 @@ class AlarmSender:
         for episode in episodes:
             self._pending[episode.key] = episode
             subject = (episode.model, episode.machine, episode.kind)
+            for change in (0, episode.change):
+                if (earlier := self._ongoing.get((*subject, change))) and earlier.key == episode.key:
+                    del self._ongoing[*subject, change]
             if episode.ended_at is None:
-                self._ongoing[subject] = episode
-            elif (earlier := self._ongoing.get(subject)) and earlier.key == episode.key:
-                del self._ongoing[subject]
+                self._ongoing[*subject, episode.change] = episode
             self._has_changed = True
             self._is_urgent |= episode.revision == 1
             drop_oldest(self._pending, keep=MAX_PENDING_EPISODES)

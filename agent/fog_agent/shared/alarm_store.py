@@ -20,7 +20,8 @@ from fog_common.wire.serving.alarms import Episode
 
 T = TypeVar("T")
 
-STORE_FORMAT: Final = 1
+STORE_FORMAT: Final = 2
+"""Format 1 lacks slow and standing episodes."""
 MAX_TABLE_BYTES: Final = 200_000_000
 """Of the evidence, of the history, and of the samples in the lesson store."""
 MAX_STORED_EPISODES: Final = 20_000

@@ -84,8 +84,9 @@ def _begun(location: Path | str, schema: Sequence[str], format: int, timeout_s: 
         database.execute("BEGIN IMMEDIATE")
         if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
             check_format(str(location), format_version, format)
-        else:
-            for statement in (*schema, f"PRAGMA user_version = {format}"):
+        if format_version < format:  # an older file gains only what is created IF NOT EXISTS
+            missing = (each for each in schema if not format_version or "IF NOT EXISTS" in each)
+            for statement in (*missing, f"PRAGMA user_version = {format}"):
                 database.execute(statement)
         yield database
         database.execute("COMMIT")

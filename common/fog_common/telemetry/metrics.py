@@ -107,8 +107,9 @@ SERVING_METRICS: Final = (
     _gauge(
         "fog_machine_in_alarm",
         "job node site machine",
-        "1 while the model sees a fault, and while its open alarm has only paused and may recur.",
+        "1 while the model sees a fault other than a slow change, and while its open alarm has only paused and may recur.",
     ),
+    _gauge("fog_machine_slow_change", "job node site machine", "1 while the alarm of a slow change stands."),
     _gauge("fog_machine_score", "job node site machine", "A recent score, as a multiple of the threshold."),
     _gauge(
         "fog_machine_open_alarms",

@@ -274,6 +274,8 @@ class AlarmController:
                 is_over = is_back if record.node else self.states.is_connected
             elif record.kind == "unwatched":
                 is_over = not its_states or not WATCHED_STATES.isdisjoint(its_states)
+            elif record.stands and not record.released_by:  # it needs the model's word that the machine is back
+                is_over = its_states <= {"normal", "unlearned", "withheld"}
             else:
                 is_over = its_states <= {"normal", "unlearned", "watched", "withheld"}
             if not is_over:
@@ -297,7 +299,7 @@ class AlarmController:
         """An alarm that outlasts a silence is announced when that ends."""
         for record in [each for each in self.records.recent.values() if each.due_message in ("alarm", "worse")]:
             watch = self.watches.by_model.get(record.model)
-            if record.verdict is not None or (record.provisional and not (watch and watch.notify_provisional)):
+            if record.is_answered or (record.provisional and not (watch and watch.notify_provisional)):
                 continue
             was_silenced = all(self._is_silenced(record, at or time) for at in (record.started_at, record.ended_at))
             if was_silenced or self._is_silenced(record, time):
@@ -307,9 +309,12 @@ class AlarmController:
                 continue
             is_worse, is_over = record.due_message == "worse", not record.may_recur(time)
             name = "Provisional alarm" if record.provisional else "Alarm"
-            title = f"{name} {record.number}{' is worse' * is_worse}: {record.machine}"
+            is_slow = record.kind == "slow"
+            title = f"{name} {record.number}{' is worse' * is_worse}{' (slow)' * is_slow}: {record.machine}"
             text = f"{record.text}.{f' It ended after {_duration(record)}.' if is_over else ''}"
-            self.notifier.add(Notice("alarm", title, text, time if is_worse else record.started_at))
+            self.notifier.add(
+                Notice("slow" if is_slow else "alarm", title, text, time if is_worse else record.started_at)
+            )
             record.due_message, record.silenced = "" if is_over else "end", False
             self.records.save(record)
 
@@ -320,7 +325,7 @@ class AlarmController:
                 continue
             if record.due_message and "unknown" in states.get((record.machine, record.model), ()):
                 continue
-            if record.due_message in ("end", "worse") and not self._is_silenced(record, time):
+            if record.due_message in ("end", "worse") and record.kind != "slow" and not self._is_silenced(record, time):
                 title = f"Alarm {record.number} has ended: {record.machine}"
                 self.notifier.add(Notice("end", title, f"For {_duration(record)}: {record.text}.", record.ended_at))
             if record.due_message:

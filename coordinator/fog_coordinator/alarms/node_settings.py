@@ -97,8 +97,11 @@ class NodeSettings:
             sensitivity = self._table.sensitivity(name)
             is_closed: dict[str, bool] = {}
             witnesses: set[str] = set()
+            released: set[int] = set()
             for record in self._records.latest(name, watch.model):
-                if record.kind == "anomaly" and record.ended_at is None and machine_id in shared:
+                if record.released_by and record.ended_at is None:
+                    released |= record.changes
+                if record.kind == "anomaly" and record.ended_at is None and not record.stands and machine_id in shared:
                     witnesses.update(part.node for part in record.parts if part.ended_at is None)
                 if record.may_recur(time):
                     is_over = record.verdict is not None and not (
@@ -115,6 +118,7 @@ class NodeSettings:
                 tuple(key for key in is_closed if is_closed[key]),
                 learning.period if learning else None,
                 bool(witnesses) and node not in witnesses,
+                tuple(sorted(released)),
             )
         for gone in self._forgotten(entry.job, node) if entry else ():
             machines[gone.id] = replace(machines.get(gone.id) or MachineSettings(gone.id), forgotten_at=gone.at)

@@ -1,4 +1,7 @@
-"""The stored alarms, and the rules by which the episodes that nodes report become one record each."""
+"""The stored alarms, and the rules by which the episodes that nodes report become one record each.
+
+A record *stands* once one of its episodes names a change. From then on, only episodes with that change belong to it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict, VerdictEffect
+from fog_common.wire.api.alarms import BASELINE_KINDS, MODEL_KINDS, Alarm, AlarmKind, Verdict, VerdictEffect
 from fog_common.wire.serving.alarms import Episode, have_same_cause, join_s, merged_causes
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.verdict_state import VerdictState
@@ -52,6 +55,7 @@ class Part(Struct, array_like=True, gc=False):
     revision: int = 0
     count: int = 0
     ended_at: float | None = None
+    change: int = 0
 
 
 class Witness(NamedTuple):
@@ -80,6 +84,7 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     """The peak of its first rise, or the last one that was much higher."""
     causes: tuple[str, ...] = ()
     reason: str = ""
+    trend: str = ""
     count: int = 0
     span_s: float = 0.0
     parts: tuple[Part, ...] = ()
@@ -87,6 +92,7 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     due_message: str = "alarm"
     """The next message that it causes: `alarm`, `worse`, `end`, or none."""
     acknowledged_by: str = ""
+    released_by: str = ""
     closed_by: str = ""
     closed_at: float | None = None
     verdict: Verdict | None = None
@@ -102,12 +108,25 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
 
     @property
     def is_from_model(self) -> bool:
-        return self.kind in ("anomaly", "class")
+        return self.kind in MODEL_KINDS
+
+    @property
+    def changes(self) -> set[int]:
+        """Two nodes that have watched at once may each have named one."""
+        return {part.change for part in self.parts if part.change}
+
+    @property
+    def stands(self) -> bool:
+        return self.ended_at is None and bool(self.changes)
+
+    @property
+    def is_answered(self) -> bool:
+        return self.verdict is not None or bool(self.released_by)
 
     @property
     def is_open(self) -> bool:
-        needs_verdict = self.is_from_model and (self.is_in_review or not self.is_learned)
-        return self.verdict is None and (self.ended_at is None or needs_verdict)
+        needs_verdict = self.is_from_model and self.kind != "slow" and (self.is_in_review or not self.is_learned)
+        return not self.is_answered and (self.ended_at is None or needs_verdict)
 
     @property
     def effect(self) -> VerdictEffect | None:
@@ -134,9 +153,12 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
 
     @property
     def text(self) -> str:
+        size = "" if self.peak is None else f"{self.peak:.{int(self.peak < 10)}f} × the threshold"
+        because = f", because of {' and '.join(self.causes[:2])}" if self.causes else ""
         if self.kind == "anomaly":
-            size = "an anomaly" if self.peak is None else f"{self.peak:.{int(self.peak < 10)}f} × the threshold"
-            what = size + (f", because of {' and '.join(self.causes[:2])}" if self.causes else "")
+            what = (size or "an anomaly") + because
+        elif self.kind == "slow":
+            what = f"a slow change{size and f' to {size}'}{f'; {self.trend}' if self.trend else because}"
         elif self.kind == "class":
             what = " and ".join(self.causes)
         else:
@@ -165,8 +187,11 @@ class AlarmRecords:
         self.by_machine: dict[str, list[AlarmRecord]] = {}
         self.recent: dict[int, AlarmRecord] = {}
         self._by_episode: dict[tuple[str, str], AlarmRecord] = {}
+        self._by_change: dict[tuple[str, str], dict[int, AlarmRecord]] = {}
+        """By machine and model, and by change."""
         for record in sorted(rows, key=lambda record: record.number):
             self._index(record)
+            self._index_changes(record)
             self._by_episode.update(((part.node, part.key), record) for part in record.parts if part.key)
             if record.due_message or record.ended_at is None:
                 self.recent[record.number] = record
@@ -179,9 +204,11 @@ class AlarmRecords:
         return [record for record in self.recent.values() if record.ended_at is None]
 
     def latest(self, machine: str, model: str) -> Iterator[AlarmRecord]:
-        """Yield a machine's few latest records, the newest first."""
+        """Yield a machine's few latest records, the newest first, and then the older ones that stand."""
         records = self.by_machine.get(machine, ())[-JOINABLE_RECORDS:]
-        return (record for record in reversed(records) if record.model == model)
+        yield from (record for record in reversed(records) if record.model == model)
+        changed = self._by_change.get((machine, model), {}).values()
+        yield from (record for record in changed if record.ended_at is None and record.number < records[0].number)
 
     def save(self, record: AlarmRecord) -> None:
         self.recent[record.number] = record
@@ -211,20 +238,32 @@ class AlarmRecords:
             started_at=min(episode.started_at, time),
             causes=causes,
         )
-        if period and episode.kind == "anomaly" and period.covers(new.started_at, episode.version):
+        if period and episode.kind in BASELINE_KINDS and period.covers(new.started_at, episode.version):
             new.provisional, new.is_learned = True, period.ended_at is not None
         lasts_until = episode.ended_at or time
+        has_machine = witness is None or witness.has_machine
+        standing = self._by_change.get((new.machine, new.model), {}).get(episode.change)
+        if standing and not has_machine:
+            return  # only the machine's present node knows whether it still stands
         if (record := self._by_episode.get((node, episode.key))) is None:
-            seen = self._seen_elsewhere(new, lasts_until, witness)
-            record = seen or self._joined(new, lasts_until)
+            seen = standing if episode.change else self._seen_elsewhere(new, lasts_until, witness)
+            record = seen or (self._add(new) if episode.change else self._joined(new, lasts_until))
+            for earlier in record.parts if standing and episode.ended_at is None else ():
+                earlier.ended_at = time if earlier.ended_at is None else earlier.ended_at
             part = self._add_part(record, Part(node, episode.key, count=episode.count if seen else 0))
         else:
             part = next(part for part in reversed(record.parts) if (part.node, part.key) == (node, episode.key))
             if episode.revision <= part.revision:
                 return
-            if witness and record.ended_at is None and part.ended_at is not None:  # the machine is back, still in alarm
+            if standing:
+                part.count = episode.count
+            elif record.changes and has_machine and part.ended_at is not None and episode.ended_at is None:
+                # The machine is back in another fault than the one that stands, which this node has not seen end.
+                record = self._add(replace(new, started_at=time))
+                part = self._add_part(record, Part(node, episode.key, count=episode.count - 1))
+            elif witness and record.ended_at is None and part.ended_at is not None:  # it is back, still in alarm
                 part.count = max(part.count, min(part.count + 1, episode.count))
-            if witness and record.ended_at is not None and episode.ended_at is None and episode.count <= part.count:
+            elif witness and record.ended_at is not None and episode.ended_at is None and episode.count <= part.count:
                 if not witness.has_machine:
                     return  # it has missed the end, which another node has seen
                 # The machine is back in another fault, which this node takes for the one that it saw last.
@@ -237,21 +276,24 @@ class AlarmRecords:
                 record = seen or self._joined(new, lasts_until)
                 count = episode.count if seen else min(part.count, episode.count - 1)
                 part = self._add_part(record, Part(node, episode.key, count=count))
-        if witness is not None and witness.has_machine and None in (part.ended_at, episode.ended_at):
+        part.change = episode.change or part.change
+        self._index_changes(record)
+        if (witness or standing) and has_machine and None in (part.ended_at, episode.ended_at):
             _take_over(record, node, episode, min(lasts_until, time))
         if episode.ended_at is None:
             part.ended_at = None
         else:  # a node that was stopped learns of an end only when it runs again
             known_end = part.ended_at if episode.count <= part.count else None
             part.ended_at = max(record.started_at, min(episode.ended_at, known_end or time))
-        if witness is None or witness.has_machine or all(each.node == node for each in record.parts):
+        if has_machine or all(each.node == node for each in record.parts):
             record.count += max(0, episode.count - part.count)
         part.revision, part.count = episode.revision, max(part.count, episode.count)
-        record.span_s, record.reason = episode.span_s, printable(episode.reason)
+        record.span_s, reason = episode.span_s, printable(episode.reason)
+        record.trend, record.reason = (reason, "") if record.kind == "slow" else ("", reason)
         is_highest = (episode.peak or 0.0) >= (record.peak or 0.0)
         record.causes = merged_causes(record.causes, causes, is_highest)
         if episode.peak is not None and is_highest:
-            is_worse = _is_much_worse(record, episode)
+            is_worse = record.kind != "slow" and _is_much_worse(record, episode)
             if is_worse or not record.notable_peak or _is_first_rise(record, episode):
                 record.notable_peak = episode.peak
             if is_worse and record.due_message == "end":
@@ -299,7 +341,7 @@ class AlarmRecords:
             is_alike = record.kind == new.kind and have_same_cause(record.causes, new.causes)
             is_near = record.may_recur(new.started_at) and record.started_at <= lasts_until + join_s(record.span_s)
             is_joinable = record.verdict is None and not record.is_learned and record.provisional == new.provisional
-            if is_alike and is_near and is_joinable and len(record.parts) < MAX_PARTS:
+            if is_alike and is_near and is_joinable and not record.changes and len(record.parts) < MAX_PARTS:
                 record.started_at = min(record.started_at, new.started_at)
                 return record
         return self._add(new)
@@ -312,6 +354,7 @@ class AlarmRecords:
             ends = {part.node: inf if part.ended_at is None else part.ended_at for part in record.parts if part.key}
             if (
                 record.kind != new.kind
+                or record.changes
                 or len(record.parts) >= MAX_PARTS
                 or ends.pop(new.node, -inf) >= new.started_at - 1
             ):
@@ -343,7 +386,15 @@ class AlarmRecords:
         self.by_number[record.number] = record
         self.by_machine.setdefault(record.machine, []).append(record)
 
+    def _index_changes(self, record: AlarmRecord) -> None:
+        for change in record.changes:
+            self._by_change.setdefault((record.machine, record.model), {})[change] = record
+
     def _add_part(self, record: AlarmRecord, part: Part) -> Part:
+        if len(record.parts) >= MAX_PARTS:  # a change outlasts any number of restarts
+            first, dropped, *others = record.parts
+            record.parts = (first, *others)
+            self._by_episode.pop((dropped.node, dropped.key), None)
         if record.parts and record.ended_at is None:  # a second witness of the same occurrence
             part.count = max(1, part.count)
         record.parts += (part,)
@@ -355,7 +406,7 @@ class AlarmRecords:
         ends = [part.ended_at for part in record.parts if part.ended_at is not None]
         record.ended_at = max(ends) if len(ends) == len(record.parts) else None
         if record.ended_at is None and record.verdict is None and not record.due_message:
-            record.due_message = "alarm"
+            record.due_message = "end" if record.changes else "alarm"
         self.save(record)
 
     def _delete(self, records: list[AlarmRecord]) -> None:
@@ -365,6 +416,8 @@ class AlarmRecords:
             for part in record.parts:
                 if self._by_episode.get((part.node, part.key)) is record:
                     del self._by_episode[part.node, part.key]
+            for change in record.changes:
+                self._by_change[record.machine, record.model].pop(change, None)
             self._effects.write(JournalRow(TABLE, (record.number,), None))
         for machine in {record.machine for record in records}:
             if kept := [record for record in self.by_machine.pop(machine) if record.number in self.by_number]:
@@ -399,7 +452,7 @@ def _is_much_worse(record: AlarmRecord, episode: Episode) -> bool:
 
 def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> float | None:
     """Return when something began that the verdict cannot have meant, or None."""
-    if record.closed_at is None:
+    if record.closed_at is None or record.changes:
         return None
     has_recurred = episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at)
     if has_recurred and not record.awaits_refit(episode.recurred_at):

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import Refused
-from fog_common.wire.api.alarms import Verdict
+from fog_common.wire.api.alarms import BASELINE_KINDS, Verdict
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, Outcome, VerdictReceipt, alarm_of
 from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
 from fog_coordinator.alarms.verdict_state import Answered, DiskChanged, Event, Served, Stage, VerdictState
@@ -22,7 +22,7 @@ def verdict_for(
     record: AlarmRecord, user: str, verdict: Verdict | None, force: bool, signed: Sequence[GivenVerdict], time: float
 ) -> GivenVerdict | None:
     """Return what the alarm's node is to be told, if anything. Raises Refused if the signed verdict is another."""
-    if record.kind != "anomaly" or not record.episodes or not (verdict or record.verdict_state):
+    if record.kind not in BASELINE_KINDS or not record.episodes or not (verdict or record.verdict_state):
         return None
     earlier = record.verdict_state and record.verdict_state.given
     unsigned = GivenVerdict(

@@ -26,6 +26,7 @@ from fog_common.wire.api.requests import (
     ForgetMachine,
     ListAlarms,
     RelearnMachine,
+    ReleaseAlarms,
     ReopenAlarms,
     SilenceAlarms,
     TuneMachine,
@@ -111,6 +112,29 @@ def reopen(core: Core, now: float, user: str, request_id: str, request: ReopenAl
         core.alarms.records.save(record)
     core.alarms.ask_nodes(now)
     return _listed(core, now, _require_alarms(core, request.alarms))
+
+
+def release(core: Core, now: float, user: str, request: ReleaseAlarms) -> AlarmList:
+    records = [record for record in _require_alarms(core, request.alarms) if not record.released_by]
+    for record in records:
+        if record.ended_at is not None:
+            raise Refused(f"alarm {record.number} has ended, so there is nothing to release")
+        if record.kind == "anomaly" and not record.stands:
+            raise Refused(
+                f"alarm {record.number} would come back at once, because {record.machine} is still unlike its recent "
+                "days; mend the machine, close the alarm with --normal if all is well, or release it in a day or so"
+            )
+        if not record.stands:
+            raise Refused(f"alarm {record.number} cannot be released; it ends when its cause is gone")
+        entry = core.job_table.serving_entry(record.model)
+        if reason := core.operators.refusal(
+            user, request.command, request.required_role, entry.job.user if entry else user
+        ):
+            raise Refused(reason)
+    for record in records:
+        record.released_by = user
+    core.alarms.ask_nodes(now)
+    return acknowledge(core, now, user, request.alarms, request.note or None)
 
 
 def _give_verdicts(
@@ -231,7 +255,7 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
         machine = watch.machine
         if (job := alarms.states.job(watch.job)) is None:
             continue
-        condition = _with_alarms(reported, alarms.records.latest(machine, watch.model), time)
+        condition = _with_alarms(reported, [*alarms.records.latest(machine, watch.model)], time)
         period = alarms.watches.open_period(watch.model, machine)
         learning = period.text(time) if period else ""
         if learning and condition.state in ("normal", "unlearned", "watched"):
@@ -271,8 +295,10 @@ def current_conditions(core: Core, now: float) -> dict[Watch, Condition]:
     return core.alarms.sweep(now) if core.disk_status.writable else core.alarms.states.update_watches(now)
 
 
-def _with_alarms(condition: Condition, records: Iterable[AlarmRecord], time: float) -> Condition:
+def _with_alarms(condition: Condition, records: Sequence[AlarmRecord], time: float) -> Condition:
     """A machine is not normal in a pause of its alarm, such as a clogged pump that rests."""
+    if condition.state in WATCHED_STATES - {"withheld"} and any(record.stands for record in records):
+        return condition._replace(state="alarm", reason="")
     for record in records:
         if record.is_from_model and record.is_open and record.may_recur(time):
             if condition.state == "partial" and record.ended_at is None:

@@ -477,14 +477,25 @@ def add_alarm_samples(samples: Samples, core: Core, now: float) -> None:
         add("fog_machines", states[state], state)
     for kind in get_args(AlarmKind):
         add("fog_open_alarms", kinds[kind], kind)
-    ongoing = {(each.machine, each.model) for each in records if each.is_from_model and each.may_recur(listed.now)}
+    recent = [each for each in core.alarms.records.recent.values() if each.is_from_model and each.may_recur(listed.now)]
+    sudden = {(each.machine, each.model) for each in recent if each.kind != "slow" and each.ended_at is None}
+    paused = {
+        (each.machine, each.model)
+        for each in records
+        if each.is_from_model and each.kind != "slow" and each.may_recur(listed.now)
+    }
+    # The state may still be that of a slow change which has just ended.
+    only_slow = {(each.machine, each.model) for each in recent if each.kind == "slow"} - sudden
+    slow = {(each.machine, each.model) for each in recent if each.kind == "slow" and each.stands}
 
-    def is_in_alarm(machine: Machine) -> bool:
+    def may_alert(machine: Machine) -> bool:
         """A provisional alarm must not reach a phone through an alert rule either."""
         watch = core.alarms.watches.running(machine.model)
-        if machine.learning and watch and not watch.notify_provisional:
-            return False
-        return machine.state == "alarm" or (machine.machine, machine.model) in ongoing
+        return not (machine.learning and watch and not watch.notify_provisional)
+
+    def is_in_alarm(machine: Machine) -> bool:
+        key = (machine.machine, machine.model)
+        return may_alert(machine) and ((machine.state == "alarm" and key not in only_slow) or key in paused)
 
     def rank(machine: Machine) -> tuple[bool, ...]:
         """Silenced machines never displace one that would alert. Among equals, the list has the worst state first."""
@@ -495,6 +506,7 @@ def add_alarm_samples(samples: Samples, core: Core, now: float) -> None:
         labels = (machine.job, machine.node, machine.site, machine.machine)
         add("fog_machine_state", 1, *labels, machine.state)
         add("fog_machine_in_alarm", is_in_alarm(machine), *labels)
+        add("fog_machine_slow_change", may_alert(machine) and (machine.machine, machine.model) in slow, *labels)
         add("fog_machine_open_alarms", machine.open_alarms, *labels)
         add("fog_machine_silenced", machine.silenced_until is not None, *labels)
         add("fog_machine_score", machine.score, *labels)

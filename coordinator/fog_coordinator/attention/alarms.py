@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from fog_common.wire.api.alarms import Alarm, Machine
+from fog_common.wire.api.alarms import MODEL_KINDS, Alarm, Machine
 from fog_common.wire.api.attention import AttentionItem, Severity
 from fog_common.wire.api.requests import ListAlarms
 from fog_common.wire.text import duration_words
@@ -74,12 +74,12 @@ def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
         "silenced" if alarm.silenced else "",
     )
     place = alarm.machine if alarm.machine.startswith(alarm.node) else f"{alarm.machine} on {alarm.node}"
-    needs_verdict = alarm.kind in ("anomaly", "class")
+    needs_verdict = alarm.kind in MODEL_KINDS
     next_step = "look at it, and close it with a verdict" if needs_verdict else "it ends once that is mended"
     has_effect_text = alarm.provisional or alarm.verdict
     return item(
         "alarm",
-        "warning" if has_effect_text else "problem",
+        "warning" if has_effect_text or alarm.kind == "slow" else "problem",
         "; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks))),
         NextStep(
             capitalised(alarm.effect_text if has_effect_text else next_step), f"fogctl alarms show {alarm.number}"

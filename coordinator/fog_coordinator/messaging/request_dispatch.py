@@ -73,6 +73,7 @@ from fog_common.wire.api.requests import (
     ReadWorkerLog,
     RelayExamples,
     RelearnMachine,
+    ReleaseAlarms,
     RemoveJob,
     RemoveModel,
     RemoveNode,
@@ -390,6 +391,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return alarms.close(core, now, user, request_id, request)
         case ReopenAlarms():
             return alarms.reopen(core, now, user, request_id, request)
+        case ReleaseAlarms():
+            return alarms.release(core, now, user, request)
         case RelearnMachine():
             return alarms.relearn(core, now, user, request_id, request)
         case StartWatch():

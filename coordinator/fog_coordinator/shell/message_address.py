@@ -41,6 +41,7 @@ _REASONS: Final = {
     smtplib.SMTPNotSupportedError: "the mail server offers no STARTTLS or no login",
 }
 _OVER_QUOTA: Final = "the server answers HTTP 429 with ntfy's code 42908: its daily quota of messages is used up"
+_SEVERITIES: Final = {"alarm": "failure", "slow": "warning", "end": "success", "test": "info"}
 _RISING_PRIORITIES: Final = ("gotify", "growl", "join", "prowl", "pushover")
 """The services whose priority is a number that rises with the urgency."""
 _reason: ContextVar[str] = ContextVar("reason")
@@ -101,12 +102,12 @@ class MessageAddress:
 
     def _send(self, notices: Sequence[Notice], ca_store: str | bool) -> str:
         kinds = {notice.kind for notice in notices}
-        severity = "failure" if "alarm" in kinds else "success" if "end" in kinds else "info"
+        severity = next(severity for kind, severity in _SEVERITIES.items() if kind in kinds)
         try:
             plugin = self._plugin()
             plugin.verify_certificate = plugin.verify_certificate and ca_store
-            if kinds == {"end"}:
-                self._limit_priority(plugin)
+            if kinds <= {"slow", "end"}:
+                self._limit_priority(plugin, is_quiet="end" not in kinds)
             if not re.search(r"[?&][cr]to=", self._url):
                 plugin.socket_connect_timeout = plugin.socket_read_timeout = SOCKET_TIMEOUT_S
             title, body = title_and_body(notices)
@@ -116,12 +117,14 @@ class MessageAddress:
             return _describe(error) or f"Apprise has failed with {type(error).__name__}"
         return "" if is_sent else _reason.get()
 
-    def _limit_priority(self, plugin: Any) -> None:
-        """An end wakes nobody."""
-        if self.service == "ntfy" and plugin.priority in ("high", "max"):
-            plugin.priority = "default"
+    def _limit_priority(self, plugin: Any, is_quiet: bool) -> None:
+        """An end wakes nobody, and a slow change has the priority below that."""
+        if self.service == "ntfy" and plugin.priority not in ("min", "low"):
+            plugin.priority = "low" if is_quiet else "default"
         elif self.service in _RISING_PRIORITIES:
-            plugin.priority = min(plugin.priority, plugin.template_args["priority"]["default"])
+            priorities = plugin.template_args["priority"]
+            lower = max(each for each in priorities["values"] if each < priorities["default"])
+            plugin.priority = min(plugin.priority, lower if is_quiet else priorities["default"])
 
     def _plugin(self) -> Any:
         # Phones would fetch Apprise's icons from a public host. A redirect turns a POST into a GET, which succeeds

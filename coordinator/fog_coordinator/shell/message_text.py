@@ -24,14 +24,14 @@ def title_and_body(notices: Sequence[Notice]) -> tuple[str, str]:
         (notice,) = notices
         return _plain(notice.title, MAX_TITLE_CHARS), f"{_plain(notice.text, MAX_BODY_CHARS)}\n{_local_time(notice)}"
     lines: list[str] = []
-    for notice in sorted(notices, key=lambda notice: (notice.kind == "end", -notice.at)):
+    for notice in sorted(notices, key=lambda notice: (notice.kind == "end", notice.kind == "slow", -notice.at)):
         line = f"{_plain(f'{notice.title}: {notice.text}', MAX_LINE_CHARS)} {_local_time(notice)}"
         if len("\n".join([*lines, line])) > MAX_BODY_CHARS:
             lines.append(f"And {len(notices) - len(lines)} more; see fogctl alarms list --all")
             break
         lines.append(line)
-    ends = sum(notice.kind == "end" for notice in notices)
-    counts = {"new": len(notices) - ends, "ended": ends}
+    slow, ends = (sum(notice.kind == kind for notice in notices) for kind in ("slow", "end"))
+    counts = {"new": len(notices) - slow - ends, "slow": slow, "ended": ends}
     return "Alarms: " + ", ".join(f"{count} {what}" for what, count in counts.items() if count), "\n".join(lines)
 
 

@@ -182,7 +182,7 @@ class CheckModel(Struct, frozen=True):
 class Notice(Struct, frozen=True):
     """One thing that a person is told. Its texts may quote what a node has sent."""
 
-    kind: Literal["alarm", "end", "test"]
+    kind: Literal["alarm", "slow", "end", "test"]
     title: str
     text: str
     at: float

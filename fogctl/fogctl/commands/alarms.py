@@ -10,12 +10,13 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.errors import ConfigError, FogError, explain_os_error
-from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, AlarmList, Verdict
+from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, MODEL_KINDS, AlarmList, Verdict
 from fog_common.wire.api.requests import (
     AcknowledgeAlarms,
     CloseAlarms,
     ListAlarms,
     ListMachines,
+    ReleaseAlarms,
     ReopenAlarms,
     SilenceAlarms,
 )
@@ -74,7 +75,7 @@ def show(
     with session.client() as client:
         alarms = Alarms(client)
         alarm = alarms.show(number)
-        needs_verdict = alarm.kind in ("anomaly", "class")
+        needs_verdict = alarm.kind in MODEL_KINDS
         evidence = alarms.evidence(number) if needs_verdict else Evidence()
     lines = alarm_details(alarm, evidence)
     if out is not None:
@@ -85,6 +86,9 @@ def show(
         lines += ["", f"Next: `fogctl alarms close {number}` with --normal, --fault NAME or --expected"]
     elif alarm.open and not needs_verdict:
         lines += ["", "It ends when that is mended. For a machine that is gone for good, run `fogctl alarms forget`."]
+    if alarm.stands and not alarm.released_by and alarm.effect != "learned":
+        until = f"It stands until the machine is back, it is learned as normal, or you run `fogctl alarms release {number}`."
+        lines += ["", until]
     session.out.result({"alarm": alarm, "evidence": evidence}, lines)
 
 
@@ -119,6 +123,13 @@ def reopen(session: Session, numbers: Numbers) -> None:
     """Take verdicts back, with what the model has learned from them."""
     with session.client() as client:
         _show_effects(session, client, client.ask(with_signatures(client, ReopenAlarms(tuple(numbers)))))
+
+
+@command(app, "release")
+def release(session: Session, numbers: Numbers, note: Note = "") -> None:
+    """End slow or standing alarms without teaching them, as after a repair. That also changes the machine's events."""
+    reply = session.ask(ReleaseAlarms(tuple(numbers), note))
+    session.out.result(reply, alarm_lines(reply.alarms, reply.now))
 
 
 @command(app, "relearn")

@@ -39,6 +39,7 @@ def alarm_details(alarm: Alarm, evidence: Evidence) -> list[str]:
         "model": alarm.model and f"{alarm.model}{f':{alarm.version}' if alarm.version else ''} on {alarm.node}",
         "at its peak": "; ".join(evidence.causes),
         "seen by": alarm.acknowledged_by,
+        "released by": alarm.released_by,
         "verdict": verdict,
         "provisional": "it began while its machine was learning" if alarm.provisional else "",
         "effect": alarm.effect_text or _effect(alarm),
@@ -95,9 +96,16 @@ def _story(alarm: Alarm, now: float) -> str:
     answer = (
         f"closed as {_verdict(alarm)}"
         if alarm.verdict
-        else alarm.acknowledged_by and f"seen by {alarm.acknowledged_by}"
+        else alarm.acknowledged_by and not alarm.released_by and f"seen by {alarm.acknowledged_by}"
     )
-    marks = ("provisional" if alarm.provisional else "", answer, _effect(alarm), "silenced" if alarm.silenced else "")
+    standing = f"released by {alarm.released_by}" if alarm.released_by else "stands" * alarm.stands
+    marks = (
+        "provisional" if alarm.provisional else "",
+        standing,
+        answer or "",
+        _effect(alarm),
+        "silenced" if alarm.silenced else "",
+    )
     return "; ".join(filter(None, (f"{when}, {alarm.text}", *marks)))
 
 

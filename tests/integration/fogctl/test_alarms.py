@@ -73,6 +73,7 @@ def test_bad_input_says_what_to_do_and_changes_nothing(fogctl):
         "test": "`notify`",
     }.items():
         assert remedy in fogctl(f"alarms {line}", 2)
+    assert "would come back at once" in fogctl("alarms release 1", 4)
     assert "still watched" in fogctl("alarms forget a", 4)
     assert fogctl("alarms").startswith("1  home/a") and "silenced" not in fogctl("alarms")
 

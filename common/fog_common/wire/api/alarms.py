@@ -7,6 +7,9 @@ from typing import Final, Literal
 from msgspec import Struct
 
 AlarmKind = Literal["anomaly", "slow", "class", "unwatched", "unreachable"]
+BASELINE_KINDS: Final = ("anomaly", "slow")
+"""A sudden change and a slow one. A baseline learns from their verdicts."""
+MODEL_KINDS: Final = (*BASELINE_KINDS, "class")
 Verdict = Literal["normal", "fault", "expected"]
 MachineState = Literal[
     "alarm",
@@ -53,7 +56,7 @@ class Alarm(Struct, frozen=True, kw_only=True):
     count: int
     """How often it has occurred."""
     open: bool
-    """Whether it waits for a verdict. One that says that nothing watches waits only while it lasts."""
+    """Whether it waits for a verdict. A slow one, or one that says that nothing watches, waits only while it lasts."""
     silenced: bool
     """Whether a silence has held back its message."""
     acknowledged_by: str
@@ -75,6 +78,11 @@ class Alarm(Struct, frozen=True, kw_only=True):
     """The alarms whose verdicts conflict with this one's, or whose tests are missing."""
     evidence_problem: str = ""
     """Why its evidence is gone for good, if the coordinator knows that."""
+    trend: str = ""
+    """For the kind `slow`, what has changed and how fast."""
+    stands: bool = False
+    """Whether it goes on although the machine is like its recent days. Only such an alarm can be released."""
+    released_by: str = ""
 
 
 class AlarmList(Struct, frozen=True, kw_only=True):

@@ -669,6 +669,14 @@ class ReopenAlarms(ApiRequest[AlarmList], frozen=True):
     """As in `alarms.close`."""
 
 
+class ReleaseAlarms(ApiRequest[AlarmList], frozen=True):
+    """End alarms that stand, without teaching them. Only the owner of their serving job or an admin may."""
+
+    command, required_role = "alarms.release", "submit"
+    alarms: AlarmNumbers
+    note: Note = ""
+
+
 class SilenceAlarms(ApiRequest[MachineList], frozen=True):
     """Hold back the messages for a machine or a site. Its alarms are still recorded."""
 

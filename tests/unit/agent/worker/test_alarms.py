@@ -215,10 +215,10 @@ def test_what_a_damaged_store_had_of_an_ongoing_alarm_is_saved_again(tmp_path, s
 
 
 def test_a_store_of_a_later_release_is_left_alone_and_stops_no_alarm(tmp_path):
-    file, problem = AlarmStore(tmp_path).file, "format version 2"
+    file, problem = AlarmStore(tmp_path).file, "format version 3"
     file.parent.mkdir()
     with closing(sqlite3.connect(file)) as database:
-        database.execute("PRAGMA user_version = 2")
+        database.execute("PRAGMA user_version = 3")
     before = file.read_bytes()
     node = Node(tmp_path).run(3.0, 20)
     assert len(node.keys) == 1 and problem in node.updates[-1].problem and node.show("evidence").times

@@ -125,18 +125,26 @@ def test_ntfy_gets_the_token_and_no_icon_from_a_public_host(http):
 
 @pytest.mark.parametrize(
     ("given", "kinds", "sent"),
-    [("high", ["end"], None), ("5", ["end"] * 2, None), ("low", ["end"], "low"), ("max", ["end", "alarm"], "max")],
+    [
+        ("high", ["end"], None),
+        ("5", ["end"] * 2, None),
+        ("low", ["end"], "low"),
+        ("max", ["end", "alarm"], "max"),
+        ("high", ["slow"], "low"),
+        ("min", ["slow"], "min"),
+        ("max", ["slow", "alarm"], "max"),
+    ],
 )
-def test_an_end_has_the_normal_priority_at_most(http, given, kinds, sent):
+def test_an_end_has_the_normal_priority_at_most_and_a_slow_change_a_low_one(http, given, kinds, sent):
     assert send(f"ntfy://HOST/pumps?priority={given}", http, *(alarm(kind=kind) for kind in kinds)) == ""
     assert http.take().headers["X-Priority"] == sent
 
 
 def test_an_end_has_the_normal_priority_where_that_is_a_number(http):
-    assert [send(f"gotify://HOST/{TOKEN}?priority=high", http, alarm(kind=kind)) for kind in ("alarm", "end")] == [
-        ""
-    ] * 2
-    assert [http.take().body["priority"] for _ in range(2)] == [8, 5]
+    assert [
+        send(f"gotify://HOST/{TOKEN}?priority=high", http, alarm(kind=kind)) for kind in ("alarm", "end", "slow")
+    ] == [""] * 3
+    assert [http.take().body["priority"] for _ in range(3)] == [8, 5, 3]
 
 
 def test_ntfys_daily_quota_is_named(http):
@@ -152,7 +160,9 @@ def test_a_timeout_before_the_message_is_told_from_one_after_it():
         assert send("json://HOST/hook?rto=0.05", server) == "the server does not answer in time"
 
 
-@pytest.mark.parametrize(("kind", "severity"), [("alarm", "failure"), ("end", "success"), ("test", "info")])
+@pytest.mark.parametrize(
+    ("kind", "severity"), [("alarm", "failure"), ("slow", "warning"), ("end", "success"), ("test", "info")]
+)
 def test_a_webhook_can_tell_an_alarm_from_its_end(http, kind, severity):
     assert send(f"json://HOST/{TOKEN}", http, alarm(kind=kind)) == ""
     post = http.take()

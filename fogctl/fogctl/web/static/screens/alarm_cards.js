@@ -15,11 +15,11 @@ const LOST_TEST = "without its evidence, the test of this fault is lost, and not
 /** The notes that are not saved yet, by the alarm's number. They outlast a visit to another screen. */
 const drafts = new Map();
 
-const isFromModel = ({ kind }) => kind === "anomaly" || kind === "class";
+const isFromModel = ({ kind }) => ["anomaly", "slow", "class"].includes(kind);
 export const alarmLink = ({ number }, text = `Alarm ${number}`) => html`<a href="#/alarms/${number}">${text}</a>`;
 export const placeLink = ({ kind, machine, node }) => (kind !== "unreachable" ? machineLink(machine) : node ? nodeLink(node) : machine);
-export const verdictText = ({ verdict, fault, closed_by: user, provisional }) =>
-  verdict ? `${verdict}${fault.trim() && ` (${fault})`}, says ${user}` : provisional ? "provisional" : "ended by itself";
+export const verdictText = ({ verdict, fault, closed_by: user, released_by: releaser, provisional }) =>
+  verdict ? `${verdict}${fault.trim() && ` (${fault})`}, says ${user}` : releaser ? `released by ${releaser}` : provisional ? "provisional" : "ended by itself";
 const awaitsDecision = ({ effect }) => effect === "conflict" || effect === "untested";
 
 function AlarmEvidence({ alarm, now, isBrief, onErased }) {
@@ -88,6 +88,9 @@ function Answers({ alarm, onClosed }) {
           check=${({ fault }) => !fault.trim() && "Say in a word or two what was wrong."}
           command=${({ fault, note }) => ["alarms", "close", String(number), "--fault", fault, ...noteWords(note)]} run=${(values) => close("fault", values)} />
         ${answer("Expected", "Close it: it was planned, such as maintenance. Nothing is learned.", () => close("expected"))}
+        ${alarm.stands && !alarm.released_by && html`
+          <${Action} name="Release" text="Release…" subject="alarm ${number}" about="It ends, also in the events of ${machine}, and nothing is learned. Do this after a repair." fields=${{ note: noteField(note) }}
+            command=${({ note }) => ["alarms", "release", String(number), ...noteWords(note)]} run=${(values) => post("alarms.release", { alarms: [number], ...values }).then(() => drafts.delete(number))} />`}
         ${site && silence(alarm.kind === "unreachable" ? { site } : alarm, note, "Alt+M")}
       </div>
       ${notice(error, "bad")}
@@ -112,7 +115,7 @@ function Effect({ alarm, isErased }) {
 function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
   const { started_at: start, ended_at: end, acknowledged_by: seenBy } = alarm;
   const [isErased, setErased] = useState(false);
-  const [tone, state] = awaitsDecision(alarm) ? ["warn", "needs a decision"] : !alarm.open ? ["", alarm.verdict ? "closed" : "ended by itself"] : alarm.provisional ? ["busy", "provisional"] : end == null ? ["bad", "going on"] : ["warn", "quiet now"];
+  const [tone, state] = awaitsDecision(alarm) ? ["warn", "needs a decision"] : !alarm.open ? ["", alarm.verdict ? "closed" : verdictText({ ...alarm, provisional: false })] : alarm.provisional ? ["busy", "provisional"] : alarm.kind === "slow" ? ["warn", "slow change"] : end == null ? ["bad", alarm.stands ? "stands" : "going on"] : ["warn", "quiet now"];
   const remarks = [end == null ? `since ${when(start)}` : `${when(start)}, for ${duration(end - start)}`, seenBy && `seen by ${seenBy}`, alarm.silenced && "silenced"];
   // A button that kept the focus, or got it back from its dialog, would be pressed again by the next space that is typed.
   const leaveButton = ({ target, currentTarget }) => target.closest("button") && currentTarget.focus({ preventScroll: true });
