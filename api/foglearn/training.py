@@ -144,9 +144,11 @@ def _choose(
     given_data = _section(given, "data")
     format = config.convert(given_data.get("format") or {}, TableFormat, key="data.format")
     label = " ".join((label or str(given_data.get("label") or "")).split())
-    survey.features, survey.ignore = (
-        config.convert(given_data.get(key) or [], list[str], key=f"data.{key}") for key in ("features", "ignore")
+    survey.features, survey.ignore, survey.conditions = (
+        config.convert(given_data.get(key) or [], list[str], key=f"data.{key}")
+        for key in ("features", "ignore", "conditions")
     )
+    task = task or ("anomalies" if survey.conditions else "")
     survey.wants_baseline = wants_baseline(given)
     draft = _draft(survey, label, next((known for known in TASKS if known == task), None), format)
     if isinstance(draft, Question):
@@ -167,7 +169,8 @@ def _choose(
         _add_unknown(draft, given)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     explain_recordings(survey, draft)
-    if survey.ignore and "features" in draft.data:  # the chosen quantities of a recording are without them already
+    # The chosen quantities of a recording are without the ignored ones already. Validation refuses an ignored condition.
+    if survey.ignore and "features" in draft.data and {*survey.ignore}.isdisjoint(survey.conditions):
         job["data"]["features"] = draft.data["features"]
         del job["data"]["ignore"]
     reasons = [draft.finding, *_reasons_that_hold(survey, draft, given)]

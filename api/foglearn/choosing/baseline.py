@@ -27,7 +27,9 @@ def wants_baseline(given: Mapping[str, Any]) -> bool | None:
         or model.keys() - {"source", "precision"}
         or data.keys() & _KEYS_OF_OTHERS
     )
-    return False if has_other_keys or data.get("local") is False else None
+    if has_other_keys or data.get("local") is False:
+        return False
+    return True if data.get("conditions") else None
 
 
 def suits_baseline(survey: Survey, facts: TableFacts) -> bool:

@@ -86,7 +86,8 @@ class Survey:
     """Why a node with the data set does not train, by node."""
     features: Sequence[str] = ()
     ignore: Sequence[str] = ()
-    """The user's own `data.features` and `data.ignore`."""
+    conditions: Sequence[str] = ()
+    """The user's own `data.features`, `data.ignore` and `data.conditions`."""
     wants_baseline: bool | None = None
     """Whether the user's keys ask for the model `baseline`, or rule it out. It is None if they leave that open."""
 

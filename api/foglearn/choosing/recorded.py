@@ -6,7 +6,14 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.data.recordings import HEX_SUFFIX, RecordedDataset
 from fog_common.wire.text import group_nodes_by_text, printable
-from fog_learning.job.sensor_choices import all_names, by_kind, kinds_in, left_out_text, measured_anywhere
+from fog_learning.job.sensor_choices import (
+    all_names,
+    by_kind,
+    kinds_in,
+    left_out_text,
+    measured_anywhere,
+    with_conditions,
+)
 from foglearn.choosing.choice import Draft, Survey, names_text
 
 
@@ -32,7 +39,7 @@ def recorded_quantities(survey: Survey, may_lack: bool = False) -> list[str]:
         )
     if not (kept := [name for name in common if name not in survey.ignore]):
         raise ConfigError("data.ignore leaves no quantity to learn from; choose some with --set data.features=[…]")
-    return kept
+    return with_conditions(_datasets(survey), kept, survey.conditions)
 
 
 def explain_recordings(survey: Survey, draft: Draft) -> None:
@@ -54,7 +61,9 @@ def explain_recordings(survey: Survey, draft: Draft) -> None:
     if survey.features:
         return
     measured = measured_anywhere(_datasets(survey))
-    if doubtful := {name: kinds[name] for name in features if name in kinds and name not in measured}:
+    if doubtful := {
+        name: kinds[name] for name in features if name in kinds and name not in (*measured, *survey.conditions)
+    }:
         draft.warnings.append(
             f"no measurement has changed, so the model learns what is usually left out {by_kind(doubtful)}. "
             "Expect false alarms, and record a measurement or record for longer"

@@ -74,11 +74,14 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     uses_windows = task == "forecast" or facts.is_long or (has_steady_rows and task != "numbers")
     left_out = _left_out_columns(facts, label, task, uses_windows)
     is_baseline = task == "anomalies" and uses_windows and suits_baseline(survey, facts)
+    for name in survey.conditions:
+        if name in facts.names and (facts.is_text(name) or facts.roles[name] == "time"):
+            raise ConfigError(f"data.conditions: {printable(name, 80)} holds words or times; name a column of numbers")
     if is_baseline:
         left_out = {
             name: reason
             for name, reason in left_out.items()
-            if reason != "empty" or not _some_machines_measure(facts, name)
+            if name not in survey.conditions and (reason != "empty" or not _some_machines_measure(facts, name))
         }
     ordering = _ordering_columns(facts) if uses_windows else set()
     features = [name for name in facts.names if name not in (label, *left_out, *ordering)]

@@ -87,6 +87,9 @@ def _findings(model: FleetBaselines, features: Sequence[str]) -> Iterator[str]:
         yield f"With the fleet's baseline, which has seen more: {names}."
     if names := _names(model, lambda each: not each.own):
         yield f"With the fleet's baseline, because the node's policy withholds `own_model`: {names}."
+    if model.conditions:
+        names = format_list([printable(features[column], 80) for column in model.conditions], MAX_NAMED_MACHINES)
+        yield f"Conditions, which raise no alarm and by which the rest is judged: {names}."
     if model.optional:
         yield f"Watched only on the machines that have them: {format_list([printable(features[column], 80) for column in model.optional])}."
 

@@ -42,6 +42,8 @@ def splice(store: FileStore, old: ModelVersion, new: ModelVersion, lost: Sequenc
     if (old_inputs.shape, old_inputs.features, bases[0]) != (inputs.shape, inputs.features, bases[1]):
         raise Refused("the versions take different inputs")
     if isinstance(before, FleetBaselines) and isinstance(model, FleetBaselines):
+        if before.conditions != model.conditions:
+            raise Refused("the versions have different conditions")
         kept = [
             replace(each, own=before.baseline_of(each), uses_own=True)
             for each in (MachineBaseline("", Coverage(), before.optional), *before.machines)

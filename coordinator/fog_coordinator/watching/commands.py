@@ -110,7 +110,7 @@ def _goes_on(core: Core, earlier: SourceWatch, wanted: SourceWatch) -> bool:
     """Whether the request means the earlier watch. Only one that is stopped, or has no model, can be replaced."""
     data = earlier.training["data"]
     is_same = earlier.source == wanted.source and all(
-        data.get(key) == value for key, value in wanted.training["data"].items() if value
+        data.get(key, []) == value for key, value in wanted.training["data"].items() if value or key == "conditions"
     )
     is_same &= not (earlier.phase == "serving" and not core.models.versions(earlier.model))
     if is_same or earlier.stopped_at is not None:

@@ -199,6 +199,11 @@ def _choose_data(datasets: Sequence[RecordedDataset], watch: SourceWatch) -> tup
     known = sensor_choices.all_names(datasets)
     if unknown := [printable(str(name), 80) for name in (*features, *ignored) if name not in known]:
         raise ConfigError(f"{watch.source} has sent no {format_list(unknown)}, only {sensor_choices.listed(known)}")
+    conditions = given.get("conditions") or ()
+    features = sensor_choices.with_conditions(datasets, features, conditions)
+    watched = [name for name in features if name not in conditions]
+    if conditions and not watched:
+        raise ConfigError(f"data.conditions: {sensor_choices.NOTHING_TO_WATCH}")
     if not 0 < len(features) <= MAX_QUANTITIES:
         raise ConfigError(
             f"{watch.source} has {len(features)} quantities to watch, and a model takes 1 to {MAX_QUANTITIES}; "
@@ -210,7 +215,10 @@ def _choose_data(datasets: Sequence[RecordedDataset], watch: SourceWatch) -> tup
     rate = max(1 / period_s, *(outline.rows / _seconds(each) for outline, each in zip(outlines, datasets, strict=True)))
     windows: dict[str, Any] = sensor_choices.baseline_windows(int(FIRST_ROWS + watch.learning_s * rate) // 16, period_s)
     windows |= {"time": "time", "group": "recording"} | ({"period": period_s} if len({*periods}) > 1 else {})
-    notes = [f"It watches {sensor_choices.listed(features)}."]
+    given_text = f", and allows for {sensor_choices.listed(conditions)}" if conditions else ""
+    notes = [f"It watches {sensor_choices.listed(watched)}{given_text}."]
     if not given.get("features") and (left_out := sensor_choices.left_out_text(datasets, features, ignored)):
         notes.append(left_out)
+    if "conditions" not in given and (proposal := sensor_choices.proposal_text(features)):
+        notes.append(f"{proposal} First run `fogctl watch {watch.model} --stop`.")
     return {"features": features, "ignore": [], "windows": windows | (given.get("windows") or {})}, tuple(notes)

@@ -44,6 +44,7 @@ def parent_version(core: Core, serving: ServingJobState) -> ModelVersion:
         each
         for each in core.models.versions(serving.model)
         if each.card and each.card.inputs and each.card.inputs.features == features and not each.set_aside
+        if all(export.signature.conditions == serving.signature.conditions for export in each.exports.values())
     ]
     if earlier := [each for each in versions if each.number < serving.active.version]:
         return earlier[-1]
@@ -127,4 +128,4 @@ def served_data_keys(core: Core, watch: SourceWatch) -> dict[str, Any]:
         return {}
     keys = {"length": windows.length, "step": windows.step, "time": windows.time, "group": windows.group}
     period = {"period": windows.period} if windows.resampled else {}
-    return {"features": [*signature.features], "windows": keys | period}
+    return {"features": [*signature.features], "conditions": signature.conditions, "windows": keys | period}

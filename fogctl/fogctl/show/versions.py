@@ -156,6 +156,7 @@ def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
     """Yield the facts about a model that takes a table. `windows` says how a time series is cut into examples."""
     yield "columns", describe_column_order(signature)
     yield "windows", str(signature.windows or "")
+    yield "conditions", format_names(signature.conditions)
     machines = signature.baselines.machines if signature.baselines else ()
     yield "own baseline", format_names([machine.name for machine in machines if machine.has_own])
     yield "fleet's baseline", format_names([machine.name for machine in machines if not machine.has_own])

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.model_traits import BASELINE, KMEANS
 from fog_learning.job.sections import Evaluation, JobFile
+from fog_learning.job.sensor_choices import NOTHING_TO_WATCH
 
 _TESTS_ITSELF: Final = (
     f"{BASELINE} sets its threshold by cross-validation; remove the key, or for readings use {KMEANS}"
@@ -21,6 +22,35 @@ _WHOLE_RECORDING: Final = (
 def _with_implied_keys(job: JobFile) -> JobFile:
     return replace(job, data=replace(job.data, local=True), evaluation=Evaluation(where="none"))
 
+
+def _with_conditions_as_inputs(job: JobFile) -> JobFile:
+    features = [*dict.fromkeys((*job.data.features, *(job.data.conditions or ())))]
+    return replace(job, data=replace(job.data, features=features)) if job.data.features else job
+
+
+CONDITIONS: Final = Feature(
+    "data.conditions",
+    "Baselines of machines",
+    error_template="{feature}: {reason}; see `fogctl docs anomalies`",
+    rules=(
+        Conflict(
+            "model",
+            f"only the model {BASELINE} on a time series of readings has conditions; remove the key",
+            lambda job: not job.learns_machines or job.model.get("source"),
+        ),
+        Conflict(
+            "data.ignore",
+            "a condition is an input, so it cannot be in data.ignore too; remove it from one of them",
+            lambda job: {*job.data.ignore} & {*(job.data.conditions or ())},
+        ),
+        Conflict(
+            "data.features",
+            NOTHING_TO_WATCH,
+            lambda job: job.data.features and {*job.data.features} <= {*(job.data.conditions or ())},
+        ),
+        _with_conditions_as_inputs,
+    ),
+)
 
 FEATURE: Final = Feature(
     f"model.name: {BASELINE}",

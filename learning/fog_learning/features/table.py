@@ -96,6 +96,7 @@ VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
     (
         sums.check_other_models,
         sums.FEATURE,
+        baseline.CONDITIONS,
         baseline.FEATURE,
         detector.check_other_models,
         detector.FEATURE,

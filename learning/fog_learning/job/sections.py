@@ -204,9 +204,10 @@ class Data(StrictStruct):
     """
     ignore: list[str] = []
     """Columns to leave out of the features."""
-    conditions: list[str] = []
+    conditions: list[str] | UnsetType = UNSET
     """For the model `baseline`, the quantities that the machine does not decide, such as the weather and the load. They
-    raise no alarm, and the others are judged by what they leave unexplained.
+    raise no alarm, and the others are judged by what they leave unexplained. They are inputs even if `features` does
+    not list them. A refit keeps those of its parent.
     """
     columns: Literal["as_written"] | UnsetType = UNSET
     """With `as_written`, every column of a CSV file except the label is a feature, in the order of the file. That order

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from fog_common.errors import ConfigError
+from fog_common.wire.data.name_words import likely_conditions
 from fog_common.wire.data.recordings import HEX_SUFFIX, RecordedDataset
 from fog_common.wire.text import format_list, printable
 
 WINDOW_ROWS: Final = 10
 MIN_STEP, MAX_STEP = 2, 5
 MAX_NAMES_SHOWN: Final = 12
+NOTHING_TO_WATCH: Final = "every quantity is a condition, so none is left to watch; name fewer"
 _KINDS: Final = {
     "counter": "as counters or totals",
     "metadata": "as ids, times or marks of quality",
@@ -54,6 +60,31 @@ def measured_anywhere(datasets: Sequence[RecordedDataset], further: Collection[s
 
 def kinds_in(datasets: Sequence[RecordedDataset]) -> dict[str, str]:
     return {name: kind for dataset in datasets for name, kind in dataset.quantity_kinds.items()}
+
+
+def with_conditions(
+    datasets: Sequence[RecordedDataset], features: Sequence[str], conditions: Sequence[str]
+) -> list[str]:
+    """Return the features and the conditions. Raises ConfigError for one that the recordings do not have as numbers."""
+    kinds = kinds_in(datasets)
+    known = [name for name in all_names(datasets) if kinds.get(name) != "text"]
+    if unknown := [name for name in conditions if name not in (*known, *features)]:
+        raise ConfigError(unknown_conditions_text(unknown, known))
+    return [*dict.fromkeys((*features, *conditions))]
+
+
+def unknown_conditions_text(unknown: Sequence[str], known: Sequence[str]) -> str:
+    return f"data.conditions: there are no numbers named {listed(unknown)}, only {listed(known)}"
+
+
+def proposal_text(features: Sequence[str], explaining: Collection[str] | None = None) -> str:
+    """Return the sentence that proposes conditions, or ''. `explaining` is as for `likely_conditions`."""
+    names = sorted(name for name in likely_conditions(features, explaining) if printable(name, 80) == name)
+    # Only a word that YAML cannot take for anything else goes without quotes.
+    items = (name if re.fullmatch(r"[^\W\d]\w*", name) else json.dumps(name, ensure_ascii=False) for name in names)
+    option = shlex.quote(f"data.conditions=[{','.join(items)}]")
+    text = f"To allow for the weather and the load, use `--set {option}`; name only what the machine does not decide."
+    return text if 0 < len(names) <= MAX_NAMES_SHOWN else ""
 
 
 def left_out_text(datasets: Sequence[RecordedDataset], features: Collection[str], ignored: Collection[str]) -> str:

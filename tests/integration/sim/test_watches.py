@@ -238,9 +238,9 @@ def test_what_keeps_a_watch_from_its_first_model_is_named_and_can_be_mended(worl
     assert "node-1, node-2" in world.watch_status.problems[0] and "record" in world.attention()[0].text
     world.watching["node-1"].allow_recording("pump")
     world.run_until(lambda: "has sent no flwo, only" in world.watch_status.problems[0])
-    world.watch(data={"features": ["flow"]})
+    world.watch(data={"features": ["flow"], "conditions": ["valve"]})
     world.run_until(lambda: world.watch_status.state == "learning")
-    assert world.watch_status.notes == ("It watches flow.",)
+    assert world.watch_status.notes == ("It watches flow, and allows for valve.",)
     world.run_until(lambda: world.watch_status.problems)
     assert world.watch_status.problems[0].startswith("node-2: it goes on learning nothing")
     assert not world.nodes["node-1"].profile.recordings[1:]

@@ -279,6 +279,20 @@ def test_a_key_of_kmeans_keeps_that_model(tmp_path, key):
     assert (job["model"]["name"], job["data"]["windows"]["length"]) == ("kmeans", 30)
 
 
+def test_conditions_ask_for_baseline_and_are_never_left_out(tmp_path):
+    file = table(tmp_path / "day.csv", time=times(0.01), a=noise(0), fixed=ROWS * 0, mode=np.where(ROWS % 2, "x", "y"))
+    job = here(file, changes={"data.conditions": ["fixed"]})
+    assert job["model"] == {"name": "baseline"} and job["data"]["ignore"] == ["mode"]
+    for name in ("mode", "time"):
+        with pytest.raises(ConfigError, match=f"{name} holds words or times"):
+            here(file, changes={"data.conditions": [name]})
+    fleet = DataFleet().add("a", file, recording("sensor", "", quantities=("a",), other_quantities=("fixed",)))
+    assert valid(choose_job(fleet, "day", changes={"data.conditions": ["fixed"]}))["data"]["features"] == ["a", "fixed"]
+    for ignored, name, error in (([], "b", "named b, only a, fixed"), (["fixed"], "fixed", "in data.ignore too")):
+        with pytest.raises(ConfigError, match=error):
+            valid(choose_job(fleet, "day", changes={"data.conditions": [name], "data.ignore": ignored}))
+
+
 def test_a_large_log_is_judged_by_a_sample_that_misses_no_change(tmp_path, monkeypatch):
     file = table(tmp_path / "log.csv", time=times(10), a=noise(0), fixed=ROWS * 0, valve=(ROWS == 777) * 1)
     whole = here(file, task="anomalies")

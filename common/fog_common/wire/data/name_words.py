@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 NO_MARKS: Final = "none"
@@ -15,6 +15,14 @@ _MEASUREMENT: Final = re.compile(
     r"|^[pt]\d*\b|\b(pd|[ptlf])(t|i|e|it|ic) ?\d+"  # a symbol, or the tag of an instrument, such as PT-101
 )
 _SETTING: Final = re.compile(r"speed|rpm|freq|\b(set\w*|sp|target|mode|gear|priority|program|recipe|position|load)\b")
+_OUTSIDE: Final = re.compile(
+    r"\b(ambient|amb|outdoor|outside|weather|wind|irradia\w+|insolation|baro\w*|atmospheric|au(ß|ss)en\w*|umgebung\w*)\b"
+    r"|^air (temp|humid)"
+)
+_DEMAND: Final = re.compile(r"\b(set ?point|sp|soll\w*|load(?! (cell|avg|average))|demand|throughput)\b")
+_INTAKE: Final = re.compile(r"\b(inlet|intake) (\w+ )?temp|humid")
+_LOADS: Final = (r"\b(speed|rpm|drehzahl)\b", r"(?<!fuel )\bflow", r"\bpower\b(?! factor)")
+"""One machine is given these, and another decides them. Each tends to follow from those before it."""
 _FAULT: Final = (
     r"anomal(y|ies|ous|ie)|abnormal|fault[sy]?|fail(ed|ure)?|attack|outlier|change ?point|defect(ive)?|broken"
     r"|malfunction|breakdown|st(ö|oe)rung|defekt"
@@ -64,6 +72,25 @@ def suggests_measurement(words: str) -> bool:
 def suggests_setting(words: str) -> bool:
     """Whether the words name something that one machine may vary, and another keep fixed."""
     return _SETTING.search(words) is not None
+
+
+def likely_conditions(names: Sequence[str], explaining: Collection[str] | None = None) -> list[str]:
+    """Return the names of the weather and of one kind of load.
+
+    An ambiguous name must be among `explaining`, which others were seen to follow. If that is unknown, the weather must
+    be there too.
+    """
+    words = {name: split_words(name) for name in names}
+    weather = [name for name in names if _OUTSIDE.search(words[name])]
+    if explaining is None:
+        explaining = names if weather else ()
+    doubtful = [name for name in names if name in explaining and name not in weather]
+    if weather:
+        weather += [name for name in names if words[name].startswith("air pressure")]
+    loads = [[name for name in names if _DEMAND.search(words[name])]]
+    loads += [[name for name in doubtful if re.search(pattern, words[name])] for pattern in _LOADS]
+    found = {*(weather or (name for name in doubtful if _INTAKE.search(words[name]))), *next(filter(None, loads), ())}
+    return [name for name in names if name in found] if len(found) < len(names) else []
 
 
 def is_fault_mark(words: str) -> bool:

@@ -204,6 +204,12 @@ class Signature(Struct, frozen=True):
         return tuple(dict.fromkeys(name for names in self.input_features.values() for name in names))
 
     @property
+    def conditions(self) -> list[str]:
+        """The names of a baseline's conditions."""
+        columns = self.baselines.conditions if self.baselines else ()
+        return [name for column, name in enumerate(self.features) if column in columns]
+
+    @property
     def unnamed_inputs(self) -> list[str]:
         """The inputs that a sensor cannot fill, because their columns have no names."""
         if self.input_features:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from functools import cached_property
+from itertools import compress
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
-from fog_common.disclosure import problem_of
-from fog_common.errors import FogError
+from fog_common.disclosure import Problem, problem_of
+from fog_common.errors import FogError, OpError
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.core.arrays import Arrays
+from fog_learning.job.sensor_choices import unknown_conditions_text
 from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines, MachineBaseline
 from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, Offer, histograms_of
 from fog_learning.training.backends.baseline.recording import NodeMachines, condition_columns
@@ -78,4 +80,8 @@ class BaselineBackend(BaselineRounds[Offer]):
         return len(offer.histogram) == BIN_COUNT and offer.machine.fits(len(self._job_inputs.features))
 
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
+        features = self._job_inputs.features
+        known = [*compress(features, first["lacking"] < first["machines"][0] - 0.5)]
+        if unknown := [name for name in self.job.data.conditions or () if name not in known]:
+            raise OpError(Problem(text := unknown_conditions_text(unknown, known), unsealed=text))
         return self._fleet.baselines(first, second["histograms"], offers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -24,6 +25,7 @@ from fog_learning.data.series.timeline import format_time
 from fog_learning.data.series.windows import find_series_files
 from fog_learning.data.tables.file_order import file_order
 from fog_learning.job.sections import JobFile
+from fog_learning.job.sensor_choices import NOTHING_TO_WATCH, proposal_text, unknown_conditions_text
 from fog_learning.models.baseline import Coverage
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, Finding, MachineFit
 from fog_learning.sums.baseline.period import MIN_SAMPLED_WINDOWS
@@ -33,10 +35,11 @@ NODE_VALUES: Final = 2_000_000
 MACHINE_VALUES: Final = 400_000
 """The size of the samples of all machines together, and of one."""
 MAX_NAMED_FINDINGS: Final = 5
+MIN_EXPLAINING_ROWS, MIN_CORRELATION = 500, 1 / 3
 
 
 def condition_columns(job: JobFile, features: Sequence[str]) -> tuple[int, ...]:
-    return tuple(column for column, name in enumerate(features) if name in job.data.conditions)
+    return tuple(column for column, name in enumerate(features) if name in (job.data.conditions or ()))
 
 
 class NodeMachines:
@@ -50,6 +53,13 @@ class NodeMachines:
             raise DataError(public(f"data set {name} is no time series"))
         files = find_series_files(name, path, options)
         reader = MachineReader(files.train, options)
+        if absent := [name for name in dict.fromkeys(job.data.conditions or ()) if name not in reader.features]:
+            found = reader.features
+            reader = MachineReader(files.train, replace(options, features=(*found, *absent)))
+            if unknown := [name for name in absent if name not in reader.first.features]:
+                raise DataError(unknown_conditions_text(unknown, found), "data.conditions names an unknown quantity")
+        if {*reader.features} <= {*(job.data.conditions or ())}:
+            raise DataError(public(f"data.conditions: {NOTHING_TO_WATCH}"))
         first = reader.first
         self._features, self._windowing, self._time = reader.features, first.windowing, first.time
         self._has_timestamps = first.time is not None and first.time.kind == "time"
@@ -61,7 +71,7 @@ class NodeMachines:
                     f"baseline watches up to {MAX_QUANTITIES} quantities; choose some with data.features, or use kmeans"
                 )
             )
-        self.counters = series_counters(first)
+        self.counters = tuple(name for name in series_counters(first) if name not in (job.data.conditions or ()))
         self.notes = [*series_warnings(first, self._windowing.length, shares_scale=False), *files.notes, *first.notes]
         if files.test:
             self.notes.append(f"the test part of {name} is not used; try the model on it with `fogctl predict`")
@@ -88,6 +98,19 @@ class NodeMachines:
                     f"no machine has {MIN_WINDOWS} complete windows; record for longer, or lower data.windows.length"
                 )
             )
+
+        if job.data.conditions is UNSET and (proposal := proposal_text(self._features, self._explaining())):
+            self.notes.append(Problem(proposal, unsealed=proposal))
+
+    def _explaining(self) -> set[str]:
+        """Return the quantities that another follows in some machine. All do in one that starts and stops itself."""
+        names = set()
+        for fit in self.fits.values():
+            if fit.rows >= MIN_EXPLAINING_ROWS and not (fit.cycle and fit.cycle.switches):
+                with np.errstate(all="ignore"):
+                    correlations = np.corrcoef(np.hsplit(fit.short.features, 2)[0].T) - np.eye(len(self._features))
+                names |= {*compress(self._features, (abs(correlations) > MIN_CORRELATION).any(1))}
+        return names
 
     def _read(self, reader: MachineReader, place: MachinePlace) -> dict[str, MachineSample]:
         samples: dict[str, MachineSample] = {}
