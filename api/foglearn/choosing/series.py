@@ -51,6 +51,10 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
         data["features"] = recorded_quantities(survey, may_lack=is_baseline)
         channels, signals = len(data["features"]), names_text(data["features"])
     rows = [count // max(1, quantities) for count in facts.rows_by_node.values()]
+    if is_baseline:  # each machine learns alone
+        share = min(series.machine_share for series in facts.series)
+        recorded = max((each.recorded.machines for each in survey.holdings if each.recorded), default=0)
+        rows = [round(count * share / max(1, recorded)) for count in rows]
     subject = f"{survey.place} is a time series of {signals}"
 
     if task == "forecast":

@@ -81,10 +81,6 @@ def _names(model: FleetBaselines, is_meant: Callable[[MachineBaseline], object])
 def _findings(model: FleetBaselines, features: Sequence[str]) -> Iterator[str]:
     if not model.machines:
         yield "Secure aggregation hides the machines, so all get the fleet's baseline."
-    if model.machine_count > 1 and (names := _names(model, lambda each: each.uses_own)):
-        yield f"With their own baseline, which suits them better than the fleet's: {names}."
-    if names := _names(model, lambda each: each.own and not each.uses_own):
-        yield f"With the fleet's baseline, which has seen more: {names}."
     if names := _names(model, lambda each: not each.own):
         yield f"With the fleet's baseline, because the node's policy withholds `own_model`: {names}."
     if model.conditions:

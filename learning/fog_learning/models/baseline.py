@@ -99,8 +99,8 @@ class MachineBaseline(Struct, frozen=True):
     coverage: Coverage
     lacks: Columns = ()
     own: Baseline | None = None
-    """It is kept even if the fleet's is used, for a later refit."""
     uses_own: bool = False
+    """A newcomer that resembles the fleet uses the fleet's baseline until it has recorded enough."""
     taught: Annotated[tuple[TaughtState, ...], Meta(max_length=MAX_TAUGHT_STATES + MAX_TAUGHT_LONG_STATES)] = ()
     teaching: Teaching = Teaching()
 

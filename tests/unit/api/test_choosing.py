@@ -97,6 +97,13 @@ def test_a_choice_that_the_user_has_replaced_is_not_explained(tmp_path, task, ch
     assert len(set(plain) - set(changed)) <= 2 and changed[0] == plain[0]
 
 
+@pytest.mark.parametrize(("counts", "length"), [([60], 3), ([60] * 10, 3), ([60, 60, 900], 3), ([30, 400, 400], 10)])
+def test_the_window_of_a_baseline_suits_the_median_machine(tmp_path, counts, length):
+    rows, names = np.concatenate([*map(np.arange, counts)]), np.repeat([*"abcdefghij"][: len(counts)], counts)
+    file = table(tmp_path / "log.csv", time=times(3600, rows), machine=names, flow=noise(0)[: len(rows)])
+    assert here(file, task="anomalies")["data"]["windows"]["length"] == length
+
+
 # -- photos and arrays ---------------------------------------------------------------------
 
 

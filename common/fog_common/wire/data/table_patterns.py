@@ -21,6 +21,8 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The column with the times. It is empty if they are too coarse to order the rows."""
     group: ShortStr = ""
     """The column that tells several series apart, if there is one."""
+    machine_share: Annotated[float, Meta(ge=0, le=1)] = 1.0
+    """The share of the rows that the median machine has, if `group` tells machines apart."""
     period: Annotated[float, Meta(ge=0, le=1e30)] = 0.0
     """The usual time between two rows, in the unit of `time`, to three digits."""
     is_even: bool = True

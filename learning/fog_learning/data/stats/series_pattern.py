@@ -10,7 +10,13 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
-from fog_common.wire.data.name_words import may_mark_faults, names_series, split_words, suggests_measurement
+from fog_common.wire.data.name_words import (
+    may_mark_faults,
+    names_recordings,
+    names_series,
+    split_words,
+    suggests_measurement,
+)
 from fog_common.wire.data.readings import MIN_EPOCH_S
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
@@ -118,6 +124,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
     return SeriesPattern(
         time=time if has_usable_times else "",
         group=group,
+        machine_share=_machine_share(source, group),
         period=float(f"{period:.3g}") if has_usable_times else 0.0,
         is_even=is_even or not has_usable_times,
         quantities=int(quantity.max()) + 1 if layout else 0,
@@ -130,6 +137,13 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         vibrates=2 * sum(_vibrates(signal, is_fast) for signal in signals) > len(signals),
         oscillates=2 * sum(_vibrates(signal, is_fast=False) for signal in signals) > len(signals),
     )
+
+
+def _machine_share(source: DatasetColumns, group: str) -> float:
+    if not group or group == SERIES_COLUMN or names_recordings(split_words(group)):
+        return 1.0
+    counts = np.unique(source.columns[group].values, return_counts=True)[1]
+    return float(np.quantile(counts, 0.5, method="lower") / counts.sum())
 
 
 def by_quantity(source: DatasetColumns) -> DatasetColumns:

@@ -161,9 +161,9 @@ def test_machines_that_differ_keep_their_own_baselines_and_may_lack_quantities(t
         trained.replay(small, "pi-7")
 
 
-def test_like_machines_share_the_fleets_baseline_which_also_watches_a_new_one(tmp_path):
+def test_a_machine_learns_as_if_alone_and_the_fleets_baseline_watches_a_new_one(tmp_path):
     trained = Trained(tmp_path, hall(**{f"p{seed}": pump(1000, seed) for seed in range(5)}))
-    assert "fleet" in trained.choices.values()
+    assert trained.baselines.states_of(1) == Trained(tmp_path, pump(1000)).baselines.states_of(1)
     result = trained.replay(hall(p0=SLIGHT_CLOG, new=SLIGHT_CLOG))
     assert sorted(alarm["machine"] for alarm in result["alarms"]) == ["new", "p0"]
     assert {(each["row"].split()[0], each["learned"]) for each in result["answers"]} == {("p0", True), ("new", False)}

@@ -17,16 +17,16 @@ from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.sensor_choices import unknown_conditions_text
 from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines, MachineBaseline
-from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, Offer, histograms_of
+from fog_learning.sums.baseline.fleet import FleetSums, histograms_of
 from fog_learning.training.backends.baseline.recording import NodeMachines, condition_columns
 from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.training.backends.data_checks import counter_problems
 
 
-class BaselineBackend(BaselineRounds[Offer]):
+class BaselineBackend(BaselineRounds[MachineBaseline]):
     """Simulated nodes share one backend, which then deals the machines of its table out to their slots."""
 
-    _offers = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=MAX_MACHINES + 1)])
+    _offers = msgspec.msgpack.Decoder(Annotated[list[MachineBaseline], Meta(max_length=MAX_MACHINES + 1)])
     _result_tensor = BASELINES_TENSOR
 
     @cached_property
@@ -59,27 +59,26 @@ class BaselineBackend(BaselineRounds[Offer]):
     def _empty_sums(self) -> Mapping[str, Any]:
         return self._fleet.empty()
 
-    def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[Offer]]:
+    def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[MachineBaseline]]:
         fleet = self._fleet
         sums, offers = fleet.empty(), []
         models = fleet.gaussians(first) if first else []
         shares_scores = "rating" not in self._withhold
         for name in self._names_in(slot):
             fit = self._machines.fits[name]
-            coverage = self._machines.coverage(fit, shares_scores)
+            own = None if "own_model" in self._withhold else fit.baseline
+            coverage = self._machines.coverage(fit, shares_scores and own is not None)
             if first is None:
                 fleet.add(sums, fit, coverage)
                 continue
-            histograms = histograms_of(fit, models) * shares_scores
-            sums["histograms"] += histograms
-            own = None if "own_model" in self._withhold else fit.baseline
-            offers.append(Offer(MachineBaseline(name, coverage, fit.lacks, own), tuple(histograms[0].tolist())))
+            sums["histograms"] += histograms_of(fit, models) * shares_scores
+            offers.append(MachineBaseline(name, coverage, fit.lacks, own, own is not None))
         return sums, offers
 
-    def _is_valid(self, offer: Offer) -> bool:
-        return len(offer.histogram) == BIN_COUNT and offer.machine.fits(len(self._job_inputs.features))
+    def _is_valid(self, offer: MachineBaseline) -> bool:
+        return offer.fits(len(self._job_inputs.features))
 
-    def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
+    def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[MachineBaseline]) -> FleetBaselines:
         features = self._job_inputs.features
         known = [*compress(features, first["lacking"] < first["machines"][0] - 0.5)]
         if unknown := [name for name in self.job.data.conditions or () if name not in known]:

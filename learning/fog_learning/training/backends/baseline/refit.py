@@ -22,7 +22,7 @@ from fog_learning.data.series.machines import GroupRows, MachineReader
 from fog_learning.data.series.windows import find_series_files
 from fog_learning.models.baseline import BASELINES_TENSOR, Coverage, FleetBaselines, MachineBaseline, read_baselines
 from fog_learning.sums.baseline.fitter import ReadingsFitter
-from fog_learning.sums.baseline.fleet import BIN_COUNT, MAX_ALARM_SHARE, FleetSums, Offer, histograms_of
+from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, histograms_of
 from fog_learning.sums.baseline.machine import MachineFit
 from fog_learning.sums.baseline.outputs import scores_of
 from fog_learning.sums.baseline.period import MIN_SAMPLED_WINDOWS
@@ -33,12 +33,13 @@ from fog_learning.training.backends.baseline.rounds import BaselineRounds
 
 NEWCOMER_SHARE: Final = 0.25
 """A machine that resembles the fleet keeps its baseline until it has this share of the rows of an average machine."""
+MAX_ALARM_SHARE: Final = 0.05
 
 
-class RefitBackend(BaselineRounds[Offer]):
+class RefitBackend(BaselineRounds[MachineBaseline]):
     """`parent` is the file of the version that is refitted."""
 
-    _offers = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=MAX_LEARNED_MACHINES)])
+    _offers = msgspec.msgpack.Decoder(Annotated[list[MachineBaseline], Meta(max_length=MAX_LEARNED_MACHINES)])
     _result_tensor = BASELINES_TENSOR
 
     def __init__(self, *arguments: Any, parent: str, machines: Callable[[], list[MachineData]], **options: Any) -> None:
@@ -122,27 +123,21 @@ class RefitBackend(BaselineRounds[Offer]):
         sums = FleetSums(self._job_inputs).empty() if self._follows_recordings else {"coverage": np.zeros(3)}
         return sums | {"machines": np.ones(1), "fitted": np.zeros(1)}
 
-    def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[Offer]]:
-        fleet, offers = FleetSums(self._job_inputs, self._parent.conditions), []
+    def _local_sums(self, slot: int, first: Arrays | None) -> tuple[Mapping[str, Any], list[MachineBaseline]]:
+        fleet = FleetSums(self._job_inputs, self._parent.conditions)
         sums = {**self._empty_sums(), "machines": np.zeros(1)}
         models = fleet.gaussians(first) if first and self._follows_recordings else []
         for machine, fit in self._refitted:
-            offer = Offer(machine)
             if fit and first is None:
                 fleet.add(sums, fit, machine.coverage)
             elif fit:
-                histograms = histograms_of(fit, models) * ("rating" not in self._withhold)
-                sums["histograms"] += histograms
-                # Without a histogram of its own, a machine keeps the baseline on which its verdicts were tested.
-                counts = histograms[0] * (not _has_verdicts(machine))
-                offer = Offer(machine if machine.uses_own else replace(machine, own=None), tuple(counts.tolist()))
-            offers.append(offer)
-        return sums | {"machines": np.ones(1), "fitted": sums["machines"]}, offers
+                sums["histograms"] += histograms_of(fit, models) * ("rating" not in self._withhold)
+        return sums | {"machines": np.ones(1), "fitted": sums["machines"]}, [machine for machine, _ in self._refitted]
 
-    def _is_valid(self, offer: Offer) -> bool:
-        return len(offer.histogram) in (0, BIN_COUNT) and offer.machine.fits(len(self._job_inputs.features))
+    def _is_valid(self, offer: MachineBaseline) -> bool:
+        return offer.fits(len(self._job_inputs.features))
 
-    def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
+    def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[MachineBaseline]) -> FleetBaselines:
         histograms = second.get("histograms", np.zeros((2, BIN_COUNT)))
         sums = {**first, "machines": first["fitted"], "coverage": first["coverage"] * self._follows_recordings}
         return FleetSums(self._job_inputs, self._parent.conditions).refitted(self._parent, sums, histograms, offers)
