@@ -8,7 +8,9 @@ from fog_common.errors import TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import AcceptDrift, ReadRollout
 from fog_common.wire.api.serving import DriftAccepted, ServingInfo
+from fog_common.wire.serving.monitoring import ACCEPTANCE_LIFETIME_S
 from fog_common.wire.text import format_list
+from foglearn.client import Client
 from foglearn.job_polling import RequestClient, brief_status, poll_brief_status
 from foglearn.long_work import Log
 
@@ -21,7 +23,7 @@ def read_serving(client: RequestClient, model: str) -> tuple[str, ServingInfo]:
 
 
 def accept_drift(
-    client: RequestClient,
+    client: Client,
     job: str,
     nodes: Sequence[str],
     forget: bool,
@@ -37,11 +39,12 @@ def accept_drift(
         return sent
     note(f"waiting for {format_list(sent.nodes)} to confirm")
     confirmed: set[str] = set()
+    deadline = client.now() + ACCEPTANCE_LIFETIME_S
 
     def is_settled(status: JobStatus) -> bool:
         servers = [server for server in (status.serving.nodes if status.serving else ()) if server.node in sent.nodes]
         confirmed.update(server.node for server in servers if server.drift and server.drift.accepted == sent.number)
-        return all(server.node in confirmed or server.drift_acceptance != "pending" for server in servers)
+        return confirmed.issuperset(sent.nodes) or client.now() >= deadline
 
     poll_brief_status(client, job, is_settled)
     if missing := [node for node in sent.nodes if node not in confirmed]:

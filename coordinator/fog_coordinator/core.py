@@ -569,13 +569,6 @@ class Core:
         self._effects.write(node.row())
         self.fleet_state.desired_state.mark_changed(node.node, force=True)
 
-    def announce_deployments(self, now: float, job: Job, nodes: list[str], text: str) -> None:
-        """Log and journal a change of what these nodes of a serving job are told, and send it to them."""
-        self.fleet_state.log(now, job, text)
-        self.fleet_state.write_job(job)
-        for node in nodes:
-            self.fleet_state.desired_state.mark_changed(node)
-
     def admit_node(self, now: float, name: str, record: NodeRecord) -> None:
         """Set an operator's record of a node: its tier, its site and its rights."""
         self.fleet_state.set_node_record(name, record)

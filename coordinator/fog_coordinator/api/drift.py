@@ -1,34 +1,24 @@
-"""The coordinator's handler for an operator's word that what some nodes of a serving job see now is normal.
-
-This *acceptance* travels in each node's deployment for a short time, and the node reports its number once it has
-carried it out. The operator vouches only for the present, so a node that is away gets none, then or later.
-"""
+"""The coordinator's handler for an operator's word that what some nodes of a serving job see now is normal."""
 
 from __future__ import annotations
-
-from typing import Final
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.requests import AcceptDrift
 from fog_common.wire.api.serving import DriftAccepted, ServingNodeInfo
 from fog_common.wire.api.states import RUNNING
-from fog_common.wire.serving.monitoring import DriftAcceptance
-from fog_common.wire.text import format_list, group_nodes_by_text
+from fog_common.wire.serving.drift_text import NOT_MEASURED, describe_drift, is_device_fault
+from fog_common.wire.text import group_nodes_by_text
 from fog_coordinator.api.job_status import require_job
-from fog_coordinator.api.serving_status import INPUT_FAULTS, serving_info
+from fog_coordinator.api.serving_status import serving_info
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.serving.served import SentAcceptance, ServingJobState
-
-ACCEPTANCE_LIFETIME_S: Final = 120.0
-"""How long a node is offered an acceptance. That outlasts a restart, and two heartbeats on a metered link."""
 
 
 def accept_drift(core: Core, now: float, user: str, request_id: str, request: AcceptDrift) -> DriftAccepted:
     """Send the acceptance to the named nodes, or else to those that report drift."""
     job = require_job(core, request.job)
-    info = serving_info(core, job, now)
+    info = serving_info(core, job)
     if info is None:
         raise ConfigError(f"{job.id} is not a serving job, so it measures no drift")
     if job.serving is None or job.state != RUNNING:
@@ -45,23 +35,8 @@ def accept_drift(core: Core, now: float, user: str, request_id: str, request: Ac
     if already_sent:  # the client has repeated its request
         number = next(iter(already_sent.values())).acceptance.number
         return DriftAccepted(job=job.id, number=number, nodes=tuple(already_sent), skipped=skipped)
-    number = _new_number(now, job.serving)
-    if nodes:
-        acceptance = DriftAcceptance(number, request.forget)
-        expires_at = now + ACCEPTANCE_LIFETIME_S
-        kept = {node: sent for node, sent in job.serving.drift_acceptances.items() if node in servers}
-        job.serving.drift_acceptances = kept | {
-            node: SentAcceptance(acceptance, servers[node].version, expires_at, (user, request_id)) for node in nodes
-        }
-        action = "to learn anew what is normal" if request.forget else "to take the present inputs as normal"
-        core.announce_deployments(now, job, nodes, f"{user} tells {format_list(nodes)} {action}")
+    number = core.alarms.drift.send_acceptance(now, job, nodes, (user, request_id), request.forget)
     return DriftAccepted(job=job.id, number=number, nodes=tuple(nodes), skipped=skipped)
-
-
-def _new_number(now: float, serving: ServingJobState) -> int:
-    """Return the time in milliseconds. A counter would repeat its numbers after the journal is lost."""
-    last_number = max((sent.acceptance.number for sent in serving.drift_acceptances.values()), default=0)
-    return max(int(1000 * now), last_number + 1)
 
 
 def _check_named_nodes(job: Job, servers: dict[str, ServingNodeInfo], names: tuple[str, ...]) -> list[str]:
@@ -83,11 +58,10 @@ def _choose_drifting_nodes(servers: dict[str, ServingNodeInfo]) -> tuple[list[st
         is_drifting = server.drift and server.drift.state == "drifting"
         if not is_drifting and server.state != "offline":
             continue
-        cause = server.drift.cause if server.drift else None
         if reason := _refusal(server):
             skipped[node] = reason
-        elif cause in INPUT_FAULTS:
-            skipped[node] = f"reports {INPUT_FAULTS[cause]}; if that is normal there, add `--node {node}`"
+        elif server.drift and is_device_fault(server.drift):
+            skipped[node] = f"{describe_drift(server.drift)}. If it is normal there, add `--node {node}`"
         else:
             nodes.append(node)
     return nodes, skipped
@@ -99,6 +73,4 @@ def _refusal(server: ServingNodeInfo) -> str | None:
         return "only computes blocks for other nodes, and drift is measured where the requests arrive"
     if server.state != "answering":
         return f"does not answer requests ({server.state}); look at its drift again when it does"
-    if server.drift is None:
-        return "does not measure drift, because `method.drift.enabled` is false or its policy withholds `drift`"
-    return None
+    return None if server.drift else NOT_MEASURED

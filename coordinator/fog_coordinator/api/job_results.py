@@ -26,7 +26,7 @@ from fog_learning.core.evaluation.source_contributions import without_breakdowns
 
 def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobResult:
     """Return the result of the requested round. Raise Refused if the job has none, or did not keep that round."""
-    if (serving := serving_info(core, job, now)) is not None:
+    if (serving := serving_info(core, job)) is not None:
         raise Refused(
             f"{job.id} is a serving job and has no result; "
             f"`fogctl model pull {serving.model}:{serving.version}` fetches its model"

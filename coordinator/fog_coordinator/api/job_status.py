@@ -119,7 +119,7 @@ def require_job(core: Core, name: str) -> Job:
 
 def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> JobSummary:
     """Return the job's summary. A serving job's list of nodes is shortened unless `with_all_nodes` is set."""
-    serving = serving_info(core, job, now)
+    serving = serving_info(core, job)
     return view_of(
         job,
         JobSummary,

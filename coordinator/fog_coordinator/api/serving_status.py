@@ -15,7 +15,6 @@ from fog_common.wire.api.serving import ErrorCause, ModelSplitInfo, ServingInfo,
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, PLACED_STATES, WAITING
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import ServingState
-from fog_common.wire.serving.monitoring import DriftCause
 from fog_common.wire.serving.split import SegmentChain
 from fog_common.wire.text import format_count, format_list, printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
@@ -29,7 +28,6 @@ from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.served import SentAcceptance
 
 MAX_LISTED_NODES: Final = 20
 """The most nodes that a list of jobs shows for one job."""
@@ -39,12 +37,6 @@ PASSING_WAITS: Final = ("checking its files", "fetching file ")
 """How an agent of any release begins the reasons for a wait that ends by itself, however slow its disk or link."""
 LASTING_WAIT_S: Final = 10.0
 """Any other wait counts as a refusal after this long. Until then, a worker that is exiting may be freeing its memory."""
-INPUT_FAULTS: Final[dict[DriftCause | None, str]] = {
-    "black": "a black camera",
-    "frozen": "a frozen camera",
-    "stuck": "a stuck sensor",
-}
-"""The causes of a drift alarm that are faults of a device."""
 _URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 """A node's URL is shown only if it matches this, because people paste it into a shell."""
 _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
@@ -57,7 +49,7 @@ _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
 """The state to show for a node that is absent: it was never seen, is offline, has sent no heartbeat yet, or drains."""
 
 
-def serving_info(core: Core, job: Job, now: float) -> ServingInfo | None:
+def serving_info(core: Core, job: Job) -> ServingInfo | None:
     """Return the serving status with all nodes, or None if the job is not a serving job."""
     if not job.serves or job.pinned_model is None:
         return None
@@ -65,8 +57,6 @@ def serving_info(core: Core, job: Job, now: float) -> ServingInfo | None:
     sums = core.job_table[job.id].worker_counters.sums
     active_version = job.serving.active if job.serving else None
     nodes = sorted(_node_infos(core, job), key=lambda node_info: node_info.node) if job.state in PLACED_STATES else []
-    if job.serving and (acceptances := job.serving.drift_acceptances):
-        nodes = [_with_acceptance(node_info, acceptances.get(node_info.node), now) for node_info in nodes]
     return ServingInfo(
         model=model,
         version=active_version.version if active_version else pinned_version,
@@ -123,22 +113,11 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         f"{format_count(count, 'node')} {state}"
         for state, count in Counter(node_info.state for node_info in info.nodes if not node_info.version).items()
     ]
-    remarks += _drift_remarks(info)
     remarks += _source_remarks(info)
     if (rollout := job.rollout) and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
     answers = "is known to answer" if any(node_info.state == "unknown" for node_info in info.nodes) else "answers"
     return "; ".join([*(versions[:4] or [f"no node {answers} with {info.model}:{info.version}"]), *remarks, requests])
-
-
-def _drift_remarks(info: ServingInfo) -> list[str]:
-    """Name the nodes that are in alarm, by its cause."""
-    nodes_by_alarm = grouped(
-        (INPUT_FAULTS.get(node_info.drift.cause, "drift"), node_info.node)
-        for node_info in info.nodes
-        if node_info.drift and node_info.drift.state == "drifting"
-    )
-    return [f"{alarm} on {format_list(nodes, 4)}" for alarm, nodes in nodes_by_alarm.items()]
 
 
 def _source_remarks(info: ServingInfo) -> list[str]:
@@ -195,17 +174,6 @@ def _with_sources(info: ServingNodeInfo, job: Job, node: Node) -> ServingNodeInf
         return info
     reports, unreported = current_sources(job, node)
     return replace(info, sources=tuple(reports), unreported_sources=tuple(unreported))
-
-
-def _with_acceptance(info: ServingNodeInfo, sent: SentAcceptance | None, now: float) -> ServingNodeInfo:
-    """Add whether the node has yet to confirm an acceptance. One that has lapsed matters only during an alarm."""
-    drift = info.drift
-    if sent is None or (drift and drift.accepted == sent.acceptance.number):
-        return info
-    if now < sent.expires_at:
-        return replace(info, drift_acceptance="pending")
-    is_in_alarm = drift and drift.state == "drifting" and info.version == sent.version
-    return replace(info, drift_acceptance="lapsed") if is_in_alarm else info
 
 
 def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:

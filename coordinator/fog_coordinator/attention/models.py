@@ -1,4 +1,4 @@
-"""Finds what needs attention about a served model: its answers, inputs and events, its new version and its loop."""
+"""Finds what needs attention about a served model: its answers, sources and events, its new version and its loop."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from fog_common.grouping import grouped
 from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.label_advice import example_noun, format_more_examples, labelling_setup
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.serving.monitoring import CaptureState
 from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, is_healthy, state_text
-from fog_common.wire.text import printable
 from fog_coordinator.api.serving_status import serving_info
 from fog_coordinator.attention.wording import NextStep, capitalised, item, names, percent
 from fog_coordinator.core import Core
@@ -33,11 +31,6 @@ MIN_ERROR_SHARE: Final = 0.05
 """A model has many errors if MIN_ERRORS, and this share of its requests, have failed within ERROR_WINDOW_S."""
 START_GRACE_S: Final = 60.0
 """How long after the start of a job its sources may take to connect."""
-_DEVICE_FAULTS: Final = {
-    "black": ("The camera of {nodes} gives black frames", "Check the camera, its lens and the light."),
-    "frozen": ("The camera's picture on {nodes} is frozen", "Check the camera and its connection."),
-    "stuck": ("A reading on {nodes} is stuck at one value", "Check the sensor and its cable."),
-}
 MIN_DROP: Final = 0.10
 """The loss of accuracy against the version's report that is worth a person's time."""
 FLEET_Z: Final = 2.33
@@ -112,7 +105,7 @@ class ServedModel:
     """A running serving job, as its nodes report it now."""
 
     def __init__(self, core: Core, now: float, job: Job) -> None:
-        info = serving_info(core, job, now)
+        info = serving_info(core, job)
         assert info is not None and job.serving is not None
         self._core = core
         self._now = now
@@ -132,7 +125,6 @@ class ServedModel:
     def items(self) -> Iterator[AttentionItem]:
         yield from self._failed_nodes()
         yield from self._low_accuracy()
-        yield from self._drift()
         yield from self._sources()
         yield from self._errors()
         if self._serving.rollout is not None:
@@ -187,11 +179,11 @@ class ServedModel:
             return self._labelling_step(f"To retrain it, label {more}{self._labels.copies_remark}")
         return NextStep("Its loop has the labels for a new version. See how far it is.", f"fogctl loop status {model}")
 
-    def _labelling_step(self, order: str, afterwards: str = "") -> NextStep:
+    def _labelling_step(self, order: str) -> NextStep:
         """Return the step that carries out an order to label, or else what the nodes lack for that."""
         if setup := labelling_setup(self._model, self._labels.captures.values()):
-            return NextStep(f"{order}. To do so with `fogctl label {self._model}`, first {setup}.{afterwards}")
-        return NextStep(f"{order}.{afterwards}", f"fogctl label {self._model}")
+            return NextStep(f"{order}. To do so with `fogctl label {self._model}`, first {setup}.")
+        return NextStep(f"{order}.", f"fogctl label {self._model}")
 
     def _promotion_step(self, rollout: Rollout) -> NextStep:
         new = f"{self._model}:{rollout.new_version}"
@@ -199,42 +191,6 @@ class ServedModel:
             text = f"{new} is clearly worse on {names(list(rollout.worse_nodes))}. Compare them before you promote it."
             return NextStep(text, f"fogctl rollout {self._model}")
         return NextStep(f"Let the better version, {new}, answer.", f"fogctl rollout {self._model} --promote")
-
-    def _drift(self) -> Iterator[AttentionItem]:
-        servers_by_cause = grouped(
-            (server.drift.cause or "changed", server)
-            for server in self._info.nodes
-            if server.drift and server.drift.state == "drifting" and server.drift_acceptance != "pending"
-        )
-        for cause, servers in servers_by_cause.items():
-            nodes = tuple(server.node for server in servers)
-            drifts = [server.drift for server in servers if server.drift]
-            began_at = min((drift.since for drift in drifts if drift.since), default=None)
-            # Nodes give Unix time, and replies are made in the coordinator's.
-            since = None if began_at is None else min(self._now, began_at - self._core.wall_clock.offset_s)
-            # Other features, such as the model's confidence, mean nothing to a person.
-            columns = sorted({drift.feature for drift in drifts}.intersection(self._signature.features))
-            column_text = printable(names(columns), 200)
-            if cause in _DEVICE_FAULTS:
-                finding, remedy = _DEVICE_FAULTS[cause]
-                text = finding.format(nodes=names(nodes)) + (f" ({column_text})" if columns else "")
-                step = NextStep(remedy, f"fogctl drift {self._model}")
-                yield self._item("drift", "problem", f"{text}, so {self._model} cannot be right", step, nodes, since)
-            else:
-                inputs = "inputs" if self._noun == "example" else f"{self._noun}s"
-                text = f"The {inputs} that {self._model} gets on {names(nodes)} have changed"
-                text += f", most of all in {column_text}" if columns else ""
-                yield self._item("drift", "warning", text, self._drift_step(), nodes, since)
-
-    def _drift_step(self) -> NextStep:
-        accept = f"fogctl drift {self._model} --accept"
-        rollout = self._serving.rollout
-        if rollout and rollout.awaits_promotion:
-            return self._promotion_step(rollout)
-        if labelling_problem(self._signature):
-            return NextStep("Look at what has changed there. If it is normal, say so.", accept)
-        order = f"Check its answers by labelling some {self._noun}s"
-        return self._labelling_step(order, f" If they are still right, `{accept}` ends the alarm.")
 
     def _sources(self) -> Iterator[AttentionItem]:
         is_starting = self._now - self._job.since < START_GRACE_S

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.serving import DriftAccepted, ServingInfo
+from fog_common.wire.api.serving import DriftAccepted, ServingNodeInfo
+from fog_common.wire.serving.drift_text import NOT_MEASURED, describe_drift
 from fog_common.wire.text import group_nodes_by_text
 from fogctl.session import Session, argument, option, switch
-from fogctl.show.drift_states import drift_facts
 from foglearn.drift import accept_drift, read_serving
 
 EPILOG: Final = "Exit codes: 0 done, 4 no node could be told, 5 a node did not confirm it within two minutes."
@@ -54,7 +53,11 @@ def drift(
     states = [
         {"node": server.node, "state": server.state, "drift": msgspec.to_builtins(server.drift)} for server in shown
     ]
-    lines = _node_lines(replace(serving, nodes=shown))
+    lines = group_nodes_by_text(
+        [(server.node, _state_text(server)) for server in shown if server.state != "helping"], max_names=len(shown)
+    )
+    if any(server.drift and server.drift.state == "drifting" for server in shown):
+        lines.append("`fogctl alarms` lists these alarms. If a change is normal, add --accept.")
     session.out.result(
         {"job": job, "model": serving.model, "nodes": states},
         lines or [f"no node answers with {serving.model}; see `fogctl job status {job}`"],
@@ -72,18 +75,10 @@ def _parse_nodes(selectors: Sequence[str]) -> list[str]:
     return nodes
 
 
-def _node_lines(serving: ServingInfo) -> list[str]:
-    """Describe each node that takes requests. Those in alarm come first, and nodes in the same state share a line."""
-    node_texts = []
-    for server in sorted(serving.nodes, key=lambda server: not (server.drift and server.drift.state == "drifting")):
-        facts = drift_facts(serving.model, server)
-        if server.state == "answering" and server.drift is None:
-            facts = ["does not measure drift, because the job or the node's policy switches it off"]
-        elif server.state != "answering":
-            facts.insert(0, f"{server.state}, so its drift is unknown")
-        if server.state != "helping":
-            node_texts.append((server.node, "; ".join(facts)))
-    return group_nodes_by_text(node_texts, max_names=len(node_texts))
+def _state_text(server: ServingNodeInfo) -> str:
+    if server.drift:
+        return describe_drift(server.drift)
+    return NOT_MEASURED if server.state == "answering" else f"{server.state}, so its drift is unknown"
 
 
 def _outcome_lines(model: str, sent: DriftAccepted, forget: bool) -> list[str]:

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.drift_text import describe_drift
 from fog_common.wire.text import format_count, group_nodes_by_text
-from fogctl.show.drift_states import drift_facts
 from fogctl.show.output import format_table
 from fogctl.show.source_states import source_lines
 from foglearn.job_polling import server_notes
@@ -66,19 +66,19 @@ def monitor_lines(serving: ServingInfo) -> list[str]:
     outputs = serving.signature.outputs if serving.signature else ()
     has_labels = all(output.name != ANOMALY_OUTPUT for output in outputs)
     node_texts = (
-        (server.node, "; ".join(_monitor_facts(serving.model, server, has_labels))) for server in serving.nodes
+        (server.node, "; ".join(_monitor_facts(server, has_labels))) for server in serving.nodes
     )
     return group_nodes_by_text((node, text) for node, text in node_texts if text)
 
 
-def _monitor_facts(model: str, server: ServingNodeInfo, has_labels: bool) -> Iterator[str]:
+def _monitor_facts(server: ServingNodeInfo, has_labels: bool) -> Iterator[str]:
     """Yield phrases about one node.
 
     Drift is left out until the node has completed a window of requests. The accuracy is measured on the `judged`
     captured rows: those that were sampled at random and have been labelled.
     """
     if server.drift and server.drift.windows:
-        yield from drift_facts(model, server)
+        yield describe_drift(server.drift)
     if has_labels and (capture := server.capture):
         yield f"{capture.rows} captured, {capture.labelled} labelled"
         if capture.accuracy is not None:

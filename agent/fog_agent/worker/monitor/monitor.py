@@ -193,7 +193,8 @@ class Monitor:
         Accuracy and label counts are left out if the node's policy withholds "rating", which means evaluation results.
         `judged` is the number of rows behind the accuracy, and `attempt` the number of the current rollout.
         """
-        drift = self._drift.state(serving.active_version) if self._drift else None
+        version = serving.active_version
+        drift = self._drift.state(version) if self._drift and self._measures_drift(version) else None
         comparison = self._comparison
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
@@ -280,9 +281,14 @@ class Monitor:
             rows = AnsweredRows(requests, signature)
             if self.store is not None and not labelling_problem(signature):
                 self._capture_rows(self.store, now, rows, sample.ids)
-            if self._drift is not None:
+            if self._drift is not None and self._measures_drift(version):
                 self._drift.add(now, version, rows, ticks)
         return served_versions, deployment
+
+    def _measures_drift(self, version: int) -> bool:
+        """A baseline of readings raises slow alarms of its own."""
+        session = self._sessions.get(version)
+        return session is None or not session.signature.baselines or bool(session.signature.accepted_image)
 
     def _capture_rows(
         self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]

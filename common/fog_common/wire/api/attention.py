@@ -20,7 +20,7 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
 
     kind: str
     """One of `alarm`, `machine`, `silence`, `notification`,
-    `drift`, `accuracy`, `source`, `events`, `errors`, `serving`, `promotion`, `labels`, `rollout`, `loop`,
+    `accuracy`, `source`, `events`, `errors`, `serving`, `promotion`, `labels`, `rollout`, `loop`,
     `link`, `offline`, `node`, `recording`, `disk`, `job`, `certificate`, `ca` and `coordinator`. Later releases may add
     more.
     """

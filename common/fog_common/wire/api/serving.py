@@ -73,10 +73,6 @@ class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     """`drift` and `capture` are null if the node does not measure drift, or may not capture (store) requests for
     retraining.
     """
-    drift_acceptance: Literal["pending", "lapsed"] | None = None
-    """Set if the node was told that its present inputs are normal, and has not confirmed it. Once that has `lapsed`,
-    the node is no longer told.
-    """
     sources: tuple[SourceState, ...] = ()
     """The present state of the cameras and sensors that feed the model on this node."""
     unreported_sources: tuple[str, ...] = ()

@@ -22,6 +22,8 @@ MIN_COUNTED_ANSWERS: Final = 10
 """Classes are counted over at least this many answers, so that no report is about a single request."""
 MAX_COUNT: Final = 10**9
 MAX_FAULT_TESTS: Final = 1000
+ACCEPTANCE_LIFETIME_S: Final = 120.0
+"""How long a node is offered a DriftAcceptance. That outlasts a restart, and two heartbeats on a metered link."""
 
 
 DriftCause = Literal["changed", "black", "frozen", "stuck"]

@@ -5,7 +5,7 @@ import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 const TONES = {
   good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live", "served", "normal"],
   busy: ["running", "preparing", "starting", "exporting", "canary", "loading", "switching", "training", "gating", "connecting", "recording", "learning"],
-  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected", "silent", "withheld", "unsettled", "unlearned", "partial"],
+  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "rejected", "silent", "withheld", "unsettled", "unlearned", "partial"],
   bad: ["offline", "failed", "refused", "revoked", "alarm", "unwatched"],
 };
 export const tone = (state) => Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "";

@@ -4,7 +4,7 @@ import { get, post, session, usePoll } from "../api.js";
 import { moment } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, jobLink, joined, modelLink, nodeLink, sentence } from "../widgets.js";
-import { accept, startLoop } from "./drift.js";
+import { startLoop } from "./loop.js";
 
 const SEVERITY_TONES = { problem: "bad", warning: "warn", waiting: "busy" };
 const FIRST_ITEMS = 6;
@@ -21,15 +21,13 @@ const promote = ({ job, model }) => html`
 
 /** The coordinator chooses the next step. These are the buttons for those of its commands that the page can carry out. */
 function buttons(item) {
-  const { job, model, nodes, command } = item;
-  const acceptance = `fogctl drift ${model} --accept`;
+  const { model, command } = item;
   const [, alarm = ""] = command.match(/^fogctl alarms show (\d+)$/) ?? [];
   return html`
     ${item.kind === "alarm" && html`<a class="button primary" href="#/alarms${alarm && `/${alarm}`}">Look</a>`}
     ${command === `fogctl label ${model}` && !session.simulated && html`<a class="button primary" href="#/label/${encodeURIComponent(model)}">Label</a>`}
     ${command === `fogctl rollout ${model} --promote` && promote(item)}
-    ${command === `fogctl loop start ${model}` && startLoop(model, "primary")}
-    ${(command === acceptance || item.next_step.includes(acceptance)) && accept(job, model, nodes)}`;
+    ${command === `fogctl loop start ${model}` && startLoop(model, "primary")}`;
 }
 
 /** The pages of what an item is about, apart from that of `shownModel`. */

@@ -5,7 +5,7 @@ import { count, percent } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, jobLink, notice, pending, select, sentence } from "../widgets.js";
 import { Attention } from "./attention.js";
-import { Drift, Loop } from "./drift.js";
+import { Loop } from "./loop.js";
 import { MachineTiles } from "./machine_tiles.js";
 import { Activity, Events } from "./model_activity.js";
 import { Report } from "./report.js";
@@ -109,5 +109,5 @@ export function Model({ name }) {
     ${rollout?.phase && html`<${Rollout} rollout=${rollout} />`}
     <${Versions} versions=${versions} jobs=${jobs} />
     <${Loop} model=${model} loop=${loop} canStart=${Boolean(serving && takesLabels(serving) && version.format !== "onnx")} />
-    ${serving && html`<${ServingNodes} serving=${serving} /><${Sources} serving=${serving} /><${Drift} job=${job} serving=${serving} />`}`;
+    ${serving && html`<${ServingNodes} serving=${serving} /><${Sources} serving=${serving} />`}`;
 }

@@ -129,12 +129,15 @@ export function Trial({ serving: { model, nodes: all } }) {
 }
 
 export function ServingNodes({ serving }) {
+  const captures = serving.nodes.some((node) => node.capture);
   const columns = [
     ["Node", (node) => nodeLink(node.node)],
     ["State", (node) => badge(node.state)],
     ["Version", (node) => node.version || "–", "number"],
     ["Requests", (node) => node.requests, "number"],
     ["Errors", (node) => node.errors, "number"],
+    captures && ["Labelled", ({ capture }) => (capture ? `${capture.labelled} of ${capture.rows}` : "–"), "number"],
+    captures && ["Accuracy", ({ capture }) => (capture?.accuracy == null ? "–" : `${figure(capture.accuracy)} on ${capture.judged}`), "number"],
     ["Runs on", (node) => node.cut?.taken || node.provider],
     ["Address on the node", (node) => (node.url || node.note) && [node.url, " ", sentence(node.note)], "text"],
   ];
