@@ -181,7 +181,6 @@ def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visi
         f"gate:1 on agent-2; accuracy {format_number(fogctl('infer', 'gate', file)['accuracy'])}"
     )
     visitor.run_action("Roll out", visitor.row("Versions", "gate:2"))
-    expect(visitor.row("Drift", "agent-2")).to_contain_text("learning")
     card = visitor.card("Rollout")
     expect(card).to_contain_text("0 of 200 shadowed")
     fogctl("infer", "gate", file)
@@ -226,12 +225,13 @@ def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet
     fogctl("serve", "belt", "--on", "node=agent-1", "--set", "method.drift.every_s=0")
     assert send_windows(12, 0.0).state == "learning"
     assert send_windows(4, 20.0).cause == "changed"
-    visitor.open("models/belt")
-    row = visitor.row("Drift", "agent-1")
-    expect(row).to_contain_text("The inputs have changed since")
-    assert visitor.run_action("Accept", row) == "fogctl drift belt --accept --node agent-1"
+    visitor.open("alarms")
+    card = visitor.page.get_by_role("article")
+    expect(card).to_contain_text("slow change of its inputs")
+    expect(card.get_by_role("link", name="agent-1")).to_have_attribute("href", "#/nodes/agent-1")
+    card.get_by_role("button", name="Normal").click()
     assert drift_when(lambda drift: drift.accepted).state == "learning"
-    expect(row).to_contain_text("learns what is normal for 14 more days")
+    expect(visitor.card("History")).to_contain_text("agent-1 has learned")
     assert [send_windows(4, shift).state for shift in (20.0, 0.0, -200.0)] == ["learning", "learning", "drifting"]
     assert fogctl("drift", "belt", "--forget")["nodes"] == ["agent-1"]
     assert fogctl("drift", "belt")["nodes"][0]["drift"]["windows"] == 0

@@ -79,14 +79,13 @@ def item(kind, severity, text, next_step, command, **about):
 def test_what_needs_attention_leads_the_fleet_screen_with_its_next_steps(visitor):
     page, card = visitor.page, visitor.card("Needs attention")
     expect(page.get_by_text("Nothing needs attention.")).to_be_visible()
-    steered, accepted, begun = (record_posts(visitor, name) for name in ("rollout.steer", "drift.accept", "loop.begin"))
-    check = "Label some photos. If the answers are still right, `fogctl drift m --accept` ends the alarm."
+    steered, begun = (record_posts(visitor, name) for name in ("rollout.steer", "loop.begin"))
     low = "m:1 gets only 11 of 100 labelled photos right on node-1 (11 %, against 95 % in its test)."
     show_attention(
         visitor,
         item("accuracy", "problem", low, "Retrain it on the labels.", "fogctl loop start m", nodes=("node-1",)),
         item(
-            "drift", "warning", f"{MARKUP} has changed.", check, "fogctl label m", nodes=("node-1", "node-2"), since=9e8
+            "labels", "warning", f"{MARKUP} waits.", "Label some.", "fogctl label m", nodes=("node-1", "node-2"), since=9e8
         ),
         item("job", "warning", "The job a has failed.", MARKUP, "fogctl job status a", model="", job="a"),
         item("promotion", "waiting", "m:2 is better, and waits.", "Let m:2 answer.", "fogctl rollout m --promote"),
@@ -101,10 +100,8 @@ def test_what_needs_attention_leads_the_fleet_screen_with_its_next_steps(visitor
     for name, target in (("Label", "#/label/m"), ("m", "#/models/m"), ("a", "#/jobs/a"), ("node-2", "#/nodes/node-2")):
         expect(card.get_by_role("link", name=name, exact=True).first).to_have_attribute("href", target)
     assert visitor.run_action("Promote") == "fogctl rollout --job s --promote"
-    assert visitor.run_action("Accept") == "fogctl drift m --accept --node node-1,node-2"
     assert visitor.run_action("Start a loop") == "fogctl loop start m"
     assert steered == [{"job": "s", "action": "promote"}]
-    assert accepted == [{"job": "s", "nodes": ["node-1", "node-2"], "forget": False}]
     assert begun == [{"model": "m"}]
 
 
@@ -119,7 +116,7 @@ def test_the_coordinators_own_items_have_their_buttons(visitor, monkeypatch):
     models._write_record("m", 1, msgspec.structs.replace(models.get("m", 1), job="m", metrics={"accuracy": 0.9}))
     world.report(capture=CaptureState(has_labellers=True))
     world.report("node-2", drift=DriftState("drifting", 9, 0.4, "top probability", 3.0, "changed"))
-    expect_buttons("Label", "Accept")
+    expect_buttons("Look")
     world.report("node-2", drift=DriftState("steady"))
     world.report_labels(20, accuracy=0.1)
     expect_buttons("Start a loop")

@@ -348,7 +348,7 @@ def drift(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     drifts = {"node-1": learning, "node-2": alarm(), "node-3": alarm("black")}
     terminal.client = SimClient(DriftWorld(monkeypatch).serve().report(drifts))
     terminal.run_commands("status")
-    terminal.run_commands("drift m", "job status s", "top --once", "drift m --accept", request_delay_s=1.0)
+    terminal.run_commands("alarms", "alarms show 1", "drift m", "job status s", "drift m --accept", request_delay_s=1.0)
     terminal.run_commands("drift m --accept", code=4)
     terminal.run_commands("drift m --forget --node node-3", "drift", request_delay_s=1.0)
 

@@ -134,32 +134,13 @@ def test_the_next_steps_lead_from_low_accuracy_to_a_promoted_version(monkeypatch
     assert items(world) == ()
 
 
-@pytest.mark.parametrize(
-    ("capture", "advice", "command"),
-    [
-        (None, "add `capture: {models: [m], labellers: [YOU]}` under `policy`", ""),
-        (CaptureState(), "add `labellers: [YOU]` under `policy.capture`", ""),
-        (CaptureState(has_labellers=True), "Check its answers by labelling some examples.", "fogctl label m"),
-    ],
-)
-def test_drift_leads_to_labelling_or_to_what_that_lacks(monkeypatch, capture, advice, command):
-    world = LoopWorld(monkeypatch)
-    world.report(capture=capture)
-    world.report("node-2", drift=DriftState("drifting", 9, 0.4, "top probability", 3.0, "changed"))
-    world.wait(12)
-    (item,) = items(world)
-    assert item.text == "The inputs that m gets on node-2 have changed."
-    assert advice in item.next_step and item.command == command
-
-
-def test_one_cause_on_many_nodes_is_one_item(monkeypatch):
-    world = DriftWorld(monkeypatch, nodes=8).serve()
-    world.report(dict.fromkeys(world.nodes, alarm()) | {"node-1": alarm("black")})
+def test_drift_is_an_alarm_and_a_black_camera_is_a_problem(monkeypatch):
+    world = DriftWorld(monkeypatch).serve().report({"node-1": alarm("black"), "node-2": alarm()})
     black, changed = items(world)
-    assert (black.severity, black.nodes, len(changed.nodes)) == ("problem", ("node-1",), 7)
-    assert "node-2, node-3, node-4 and 4 more" in changed.text
+    assert (black.severity, black.nodes, changed.severity) == ("problem", ("node-1",), "warning")
     assert "black frames" in run_next_step(monkeypatch, world, black)
-    assert {(check.name, check.state) for check in check_attention(SimClient(world))} == {("drift", "warning")}
+    assert "--normal" in changed.next_step
+    assert {check.name for check in check_attention(SimClient(world))} == {"alarm"}
 
 
 def test_a_dead_source_and_events_that_cannot_leave(monkeypatch):

@@ -36,7 +36,6 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     assert (
         world.loop.line.startswith("label about 300 more examples; for `fogctl label m`, first add `labellers: ")
         and world.loop.line.endswith("; drift on node-2")
-        and "drift on node-2" in world.status("s")["line"]
     )
     world.report_labels(100, accuracy=0.95)
     world.wait(15)

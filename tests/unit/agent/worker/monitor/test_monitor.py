@@ -21,6 +21,7 @@ from fog_agent.shared.capture_store import expire_stores
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
 from fog_agent.worker.request_errors import HttpError
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState, LabelCounts
 from fog_learning.serving.inference.arrays import tensor_array
@@ -211,6 +212,13 @@ def test_the_drift_reference_survives_a_restart_and_a_rollback(tmp_path):
         node.answer(ROWS + np.array([0, 0, 0, 1]))
         assert node.state().drift.state == state
     assert node.state().drift.feature == "input[3]"
+
+
+def test_a_baseline_of_readings_measures_no_drift(tmp_path):
+    node = MonitoredNode(tmp_path, models=())
+    node.sessions[1] = SimpleNamespace(signature=replace(SIGNATURE, baselines=Baselines()))
+    node.answer(ROWS)
+    assert node.state().drift is None and not (tmp_path / "jobs/s/drift.json").exists()
 
 
 def test_an_acceptance_is_carried_out_once_and_only_by_a_loaded_version(tmp_path):
