@@ -329,7 +329,7 @@ class Labeller:
 
     def evidence(self, client: Client, alarm: Alarm, erase: bool = False) -> Evidence:
         """Return an alarm's curves or photos, or erase them. If that fails, `problem` says why."""
-        if alarm.kind not in MODEL_KINDS:
+        if alarm.kind not in MODEL_KINDS or alarm.is_drift:
             return Evidence(problem="an alarm of this kind has no evidence")
         if alarm.evidence_problem:
             return Evidence(problem=alarm.evidence_problem)

@@ -85,7 +85,13 @@ def test_what_needs_attention_leads_the_fleet_screen_with_its_next_steps(visitor
         visitor,
         item("accuracy", "problem", low, "Retrain it on the labels.", "fogctl loop start m", nodes=("node-1",)),
         item(
-            "labels", "warning", f"{MARKUP} waits.", "Label some.", "fogctl label m", nodes=("node-1", "node-2"), since=9e8
+            "labels",
+            "warning",
+            f"{MARKUP} waits.",
+            "Label some.",
+            "fogctl label m",
+            nodes=("node-1", "node-2"),
+            since=9e8,
         ),
         item("job", "warning", "The job a has failed.", MARKUP, "fogctl job status a", model="", job="a"),
         item("promotion", "waiting", "m:2 is better, and waits.", "Let m:2 answer.", "fogctl rollout m --promote"),

@@ -16,6 +16,7 @@ from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, W
 from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_common.wire.text import duration_words, format_list
 from fog_coordinator.alarms import machine_table, notifier, records, watch_table
+from fog_coordinator.alarms.drift import DriftAlarms
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
 from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.alarms.node_settings import NodeSettings
@@ -52,6 +53,7 @@ class AlarmController:
         self.notifier = Notifier(nonce, tables[notifier.TABLE].values(), effects)
         self.states = MachineStates(self.table, self._nodes, self._jobs)
         self.verdicts = Verdicts(self.records)
+        self.drift = DriftAlarms(fleet_state, self.records)
         self.watches = WatchTable(tables[watch_table.TABLE].values(), effects)
         self.settings = NodeSettings(fleet_state, self.table, self.records, self.verdicts, self.watches)
         self.conditions: dict[Watch, Condition] = {}
@@ -122,6 +124,7 @@ class AlarmController:
         self._alarmed_at = {
             key: time if "alarm" in by_machine.get(key, ()) else earlier.get(key, time) for key in ongoing
         }
+        self.drift.sweep(now, time)
         self._raise_alarms(now, conditions, by_machine)
         self._end_alarms(now, by_machine, {watch.node for watch, each in conditions.items() if each.state == "unknown"})
         self._announce(time)
@@ -262,7 +265,7 @@ class AlarmController:
 
     def _end_alarms(self, now: float, states: Mapping[tuple[str, str], set[str]], unknown_nodes: set[str]) -> None:
         earlier, self._orphaned_since = self._orphaned_since, {}
-        for record in self.records.ongoing():
+        for record in (each for each in self.records.ongoing() if not each.drift):
             its_states = states.get((record.machine, record.model), set())
             if (record.kind, record.machine) == ("unreachable", OUTDATED_NODES):
                 nodes = self._nodes.known(unknown_nodes)

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import BASELINE_KINDS, MODEL_KINDS, Alarm, AlarmKind, Verdict, VerdictEffect
 from fog_common.wire.serving.alarms import Episode, have_same_cause, join_s, merged_causes
+from fog_common.wire.serving.drift_text import describe_drift
+from fog_common.wire.serving.monitoring import DriftState
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.verdict_state import VerdictState
 from fog_coordinator.alarms.watch_table import MachinePeriod
@@ -44,6 +46,7 @@ _LASTING_TEXT: Final = (
     "it is not learned, because the machine has not come back from it; close it with --normal if all is well, "
     "and otherwise with --fault"
 )
+_DRIFT_TEXT: Final = "check whether the model's answers are still right, and close it as normal if they are"
 _REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; it counts as normal, {_UNLESS_TEXT}"
 
 
@@ -105,6 +108,9 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     is_lasting: bool = False
     """Whether its learning period has left it to a person. It stops being provisional when the period ends."""
     verdict_state: VerdictState | None = None
+    job: str = ""
+    drift: DriftState | None = None
+    """For a node's drift, its serving job and what it reported first. Such a record has no parts."""
 
     @property
     def is_from_model(self) -> bool:
@@ -153,6 +159,8 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
 
     @property
     def text(self) -> str:
+        if self.drift:
+            return describe_drift(self.drift, self.causes) + (self.trend and f"; {self.trend}")
         size = "" if self.peak is None else f"{self.peak:.{int(self.peak < 10)}f} × the threshold"
         because = f", because of {' and '.join(self.causes[:2])}" if self.causes else ""
         if self.kind == "anomaly":
@@ -167,7 +175,9 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
 
     def to_api(self) -> Alarm:
         derived: dict[str, Any] = {"open": self.is_open, "effect_text": "", "conflicts": (), "evidence_problem": ""}
-        if state := self.verdict_state:
+        if self.drift:
+            derived["effect"], derived["effect_text"] = self._drift_effect()
+        elif state := self.verdict_state:
             derived |= {"effect_text": state.text(self.machine, self.node), "conflicts": state.others}
         elif self.is_lasting and self.verdict is None:
             derived["effect_text"] = _LASTING_TEXT
@@ -175,7 +185,16 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
             derived["effect_text"] = _REVIEW_TEXT if self.is_in_review else _PROVISIONAL_TEXT
         elif self.kind == "class" and self.verdict == "normal":
             derived["effect_text"] = "a classifier learns from labels, and not from verdicts; see `fogctl docs label`"
-        return view_of(self, Alarm, **derived)
+        return view_of(self, Alarm, is_drift=self.drift is not None, **derived)
+
+    def _drift_effect(self) -> tuple[VerdictEffect | None, str]:
+        if self.is_learned:
+            return "learned", f"{self.node} has learned that this is normal"
+        if self.verdict == "normal" and self.ended_at is None:
+            return "pending", f"it takes effect once {self.node} has it"
+        if self.verdict:
+            return "none", f"{self.node} learns nothing from it"
+        return None, _DRIFT_TEXT if self.kind == "slow" and self.is_open else ""
 
 
 class AlarmRecords:
@@ -247,7 +266,7 @@ class AlarmRecords:
             return  # only the machine's present node knows whether it still stands
         if (record := self._by_episode.get((node, episode.key))) is None:
             seen = standing if episode.change else self._seen_elsewhere(new, lasts_until, witness)
-            record = seen or (self._add(new) if episode.change else self._joined(new, lasts_until))
+            record = seen or (self.add(new) if episode.change else self._joined(new, lasts_until))
             for earlier in record.parts if standing and episode.ended_at is None else ():
                 earlier.ended_at = time if earlier.ended_at is None else earlier.ended_at
             part = self._add_part(record, Part(node, episode.key, count=episode.count if seen else 0))
@@ -259,7 +278,7 @@ class AlarmRecords:
                 part.count = episode.count
             elif record.changes and has_machine and part.ended_at is not None and episode.ended_at is None:
                 # The machine is back in another fault than the one that stands, which this node has not seen end.
-                record = self._add(replace(new, started_at=time))
+                record = self.add(replace(new, started_at=time))
                 part = self._add_part(record, Part(node, episode.key, count=episode.count - 1))
             elif witness and record.ended_at is None and part.ended_at is not None:  # it is back, still in alarm
                 part.count = max(part.count, min(part.count + 1, episode.count))
@@ -344,7 +363,7 @@ class AlarmRecords:
             if is_alike and is_near and is_joinable and not record.changes and len(record.parts) < MAX_PARTS:
                 record.started_at = min(record.started_at, new.started_at)
                 return record
-        return self._add(new)
+        return self.add(new)
 
     def _seen_elsewhere(self, new: AlarmRecord, lasts_until: float, witness: Witness | None) -> AlarmRecord | None:
         """Return the record of what another node has seen at the same time. Even a closed one takes a second witness."""
@@ -368,7 +387,7 @@ class AlarmRecords:
                 return record
         return None
 
-    def _add(self, record: AlarmRecord) -> AlarmRecord:
+    def add(self, record: AlarmRecord) -> AlarmRecord:
         if len(self.by_number) >= MAX_RECORDS:  # a node that floods pushes out only its own records
             ((node, count),) = Counter(each.node for each in self.by_number.values()).most_common(1)
             its_records = (each for each in self.by_number.values() if each.node == node)

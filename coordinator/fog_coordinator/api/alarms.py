@@ -6,7 +6,7 @@ import difflib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import get_args
+from typing import Any, get_args
 
 from msgspec.structs import asdict, replace
 
@@ -22,6 +22,7 @@ from fog_common.wire.api.alarms import (
     Verdict,
 )
 from fog_common.wire.api.requests import (
+    ApiRequest,
     CloseAlarms,
     ForgetMachine,
     ListAlarms,
@@ -119,6 +120,11 @@ def release(core: Core, now: float, user: str, request: ReleaseAlarms) -> AlarmL
     for record in records:
         if record.ended_at is not None:
             raise Refused(f"alarm {record.number} has ended, so there is nothing to release")
+        if record.drift:
+            raise Refused(
+                f"alarm {record.number} cannot be released; it ends when the inputs are back. If all is well, close it "
+                f"with --normal, or let the node learn anew: `fogctl drift {record.model} --forget --node {record.node}`"
+            )
         if record.kind == "anomaly" and not record.stands:
             raise Refused(
                 f"alarm {record.number} would come back at once, because {record.machine} is still unlike its recent "
@@ -150,6 +156,13 @@ def _give_verdicts(
     records = _require_alarms(core, request.alarms)
     if core.audit.is_repeat(user, request_id, request.command):
         return []
+    if verdict != "normal" and (taught := next((each for each in records if each.drift and each.is_learned), None)):
+        raise Refused(
+            f"{taught.node} has learned alarm {taught.number}, and can only learn anew: "
+            f"`fogctl drift {taught.model} --forget --node {taught.node}`"
+        )
+    if verdict == "normal":
+        _check_owner(core, user, request, [each for each in records if each.drift and each.job in core.job_table])
     time = core.alarms.unix_time(now)
     verdicts = [verdict_for(each, user, verdict, force, request.signed, time) for each in records]
     for record, given in zip(records, verdicts, strict=True):
@@ -174,7 +187,8 @@ def silence(core: Core, now: float, user: str, request: SilenceAlarms) -> Machin
     if bool(request.machine) == bool(request.site):
         raise ConfigError("name either a machine or a site")
     table, time = core.alarms.table, core.alarms.unix_time(now)
-    known: list[Watch | Silence] = [*current_conditions(core, now), *table.silences(time)]
+    known: list[Watch | Silence | AlarmRecord] = [*current_conditions(core, now), *table.silences(time)]
+    known += (record for record in core.alarms.records.recent.values() if record.drift)
     sites = {*(node.profile.site for node in core.node_table), *(each.site for each in known)} - {""}
     if request.site and request.site not in sites:
         raise ConfigError(f"there is no site {request.site}; the fleet has {format_list(sorted(sites)) or 'none'}")
@@ -332,9 +346,7 @@ def _owned_watches(core: Core, now: float, user: str, request: TuneMachine | Rel
     return [(watch, core.job_table[watch.job].job) for watch in owned]
 
 
-def _check_owner(
-    core: Core, user: str, request: TuneMachine | ForgetMachine | RelearnMachine, watches: Iterable[Watch]
-) -> None:
+def _check_owner(core: Core, user: str, request: ApiRequest[Any], watches: Iterable[Watch | AlarmRecord]) -> None:
     for watch in watches:
         owner = core.job_table[watch.job].job.user
         if reason := core.operators.refusal(user, request.command, request.required_role, owner):

@@ -34,6 +34,8 @@ def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
     """Yield the open alarms first."""
     listed = list_alarms(core, now, ListAlarms(limit=MAX_ALARMS))
     yield from (_alarm_item(core, alarm) for alarm in listed.alarms)
+    closed_drift = [each for each in core.alarms.records.ongoing() if each.drift and each.verdict]
+    yield from (_alarm_item(core, record.to_api()) for record in closed_drift[:MAX_ALARMS])
     if hidden := listed.total - len(listed.alarms):
         text = f"{hidden} more {'alarm is' if hidden == 1 else 'alarms are'} open."
         yield item("alarm", "problem", text, NextStep("List them.", "fogctl alarms"))
@@ -76,7 +78,7 @@ def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
     place = alarm.machine if alarm.machine.startswith(alarm.node) else f"{alarm.machine} on {alarm.node}"
     needs_verdict = alarm.kind in MODEL_KINDS
     next_step = "look at it, and close it with a verdict" if needs_verdict else "it ends once that is mended"
-    has_effect_text = alarm.provisional or alarm.verdict
+    has_effect_text = alarm.provisional or alarm.verdict or (alarm.is_drift and alarm.effect_text)
     return item(
         "alarm",
         "warning" if has_effect_text or alarm.kind == "slow" else "problem",

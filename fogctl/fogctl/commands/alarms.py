@@ -75,8 +75,8 @@ def show(
     with session.client() as client:
         alarms = Alarms(client)
         alarm = alarms.show(number)
-        needs_verdict = alarm.kind in MODEL_KINDS
-        evidence = alarms.evidence(number) if needs_verdict else Evidence()
+        needs_verdict = alarm.kind in MODEL_KINDS or alarm.is_drift
+        evidence = alarms.evidence(number) if needs_verdict and not alarm.is_drift else Evidence()
     lines = alarm_details(alarm, evidence)
     if out is not None:
         lines += _write_photos(evidence, out.expanduser(), number) or ["It has no photos to write."]

@@ -65,9 +65,7 @@ def monitor_lines(serving: ServingInfo) -> list[str]:
     """Describe data drift, and the requests that nodes have captured (stored) so that they can be labelled."""
     outputs = serving.signature.outputs if serving.signature else ()
     has_labels = all(output.name != ANOMALY_OUTPUT for output in outputs)
-    node_texts = (
-        (server.node, "; ".join(_monitor_facts(server, has_labels))) for server in serving.nodes
-    )
+    node_texts = ((server.node, "; ".join(_monitor_facts(server, has_labels))) for server in serving.nodes)
     return group_nodes_by_text((node, text) for node, text in node_texts if text)
 
 

@@ -63,7 +63,7 @@ def test_a_fault_is_no_slow_change_and_alarms_end_with_their_job(world):
     assert [(each.kind, each.open) for each in alarms(world)] == [("unwatched", True), ("slow", False)]
     api(world).alarms.silence("node-1", seconds=60)
     api(world).alarms.close(2, "fault", fault="lamp")
-    (check,) = check_attention(SimClient(world))
+    check, _ = check_attention(SimClient(world))
     assert "black frames" in check.found and "closed as fault" in check.found
     world.request("job.stop", job="s")
     world.wait(90.0)
@@ -78,6 +78,7 @@ def test_the_verdict_normal_reaches_a_node_later_if_it_is_in_the_same_alarm(worl
     world.wait(2 * ACCEPTANCE_LIFETIME_S + 60.0)
     assert world.carried_out == carried_out
     assert alarms(world)[-1].effect == ("learned" if carried_out else "none")
+    assert not carried_out or "--forget" in world.expect_refusal("alarms.reopen", alarms=[1])
 
 
 @pytest.mark.parametrize("sealed", [False, True])
@@ -131,7 +132,7 @@ def test_only_the_owner_and_admins_may_accept_and_a_repeated_request_does_nothin
     core = world.coordinator.core
     core.operators = Operators({"operator": "submit", "ada": "submit", "bob": "read", "eve": "admin"})
 
-    def exit_code(user, request=Request("once", "drift.accept", {"job": "s", "nodes": ["node-1"], "forget": True})):  # noqa: B008
+    def exit_code(user, request=Request("once", "drift.accept", {"job": "s", "nodes": ["node-1"], "forget": True})):
         request_dispatch.handle_request(core, world.kernel.now, user, "x", request)
         world.wait(1.5)
         return world.coordinator.replies.pop("x").exit_code

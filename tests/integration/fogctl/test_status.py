@@ -12,7 +12,7 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ReadAttention
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.serving.deployment import StoredFile, TensorSpec
-from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts
+from fog_common.wire.serving.monitoring import CaptureState, LabelCounts
 from fog_coordinator.attention.fleet import FAILED_JOB_SHOWN_S, read_attention
 from fog_coordinator.attention.models import ERROR_WINDOW_S, find_low_accuracy
 from fog_sim.world import Simulation
@@ -139,7 +139,7 @@ def test_drift_is_an_alarm_and_a_black_camera_is_a_problem(monkeypatch):
     black, changed = items(world)
     assert (black.severity, black.nodes, changed.severity) == ("problem", ("node-1",), "warning")
     assert "black frames" in run_next_step(monkeypatch, world, black)
-    assert "--normal" in changed.next_step
+    assert "close it as normal" in changed.next_step
     assert {check.name for check in check_attention(SimClient(world))} == {"alarm"}
 
 

@@ -39,7 +39,7 @@ class Alarm(Struct, frozen=True, kw_only=True):
     number: int
     kind: AlarmKind
     machine: str
-    """For the kind `unreachable`, the name of the node."""
+    """For drift and the kind `unreachable`, the name of the node."""
     text: str
     """What has happened, worded to follow `machine` and a colon."""
     node: str
@@ -83,6 +83,8 @@ class Alarm(Struct, frozen=True, kw_only=True):
     stands: bool = False
     """Whether it goes on although the machine is like its recent days. Only such an alarm can be released."""
     released_by: str = ""
+    is_drift: bool = False
+    """Whether it is a serving node's drift. It then has no evidence."""
 
 
 class AlarmList(Struct, frozen=True, kw_only=True):

@@ -33,10 +33,9 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.report("node-2", drift=DriftState("drifting", 9, 0.4, "heat"))
     world.start_loop(trigger={"labels": 300, "accuracy_below": 0.9, "rest_s": 0})
     world.wait(15)
-    assert (
-        world.loop.line.startswith("label about 300 more examples; for `fogctl label m`, first add `labellers: ")
-        and world.loop.line.endswith("; drift on node-2")
-    )
+    assert world.loop.line.startswith(
+        "label about 300 more examples; for `fogctl label m`, first add `labellers: "
+    ) and world.loop.line.endswith("; drift on node-2")
     world.report_labels(100, accuracy=0.95)
     world.wait(15)
     assert "0.950 is not below 0.9" in world.loop.line and not world.loop.cycles

@@ -17,7 +17,7 @@ const drafts = new Map();
 
 const isFromModel = ({ kind }) => ["anomaly", "slow", "class"].includes(kind);
 export const alarmLink = ({ number }, text = `Alarm ${number}`) => html`<a href="#/alarms/${number}">${text}</a>`;
-export const placeLink = ({ kind, machine, node }) => (kind !== "unreachable" ? machineLink(machine) : node ? nodeLink(node) : machine);
+export const placeLink = ({ kind, machine, node, is_drift: isDrift }) => (kind !== "unreachable" && !isDrift ? machineLink(machine) : node ? nodeLink(node) : machine);
 export const verdictText = ({ verdict, fault, closed_by: user, released_by: releaser, provisional }) =>
   verdict ? `${verdict}${fault.trim() && ` (${fault})`}, says ${user}` : releaser ? `released by ${releaser}` : provisional ? "provisional" : "ended by itself";
 const awaitsDecision = ({ effect }) => effect === "conflict" || effect === "untested";
@@ -83,7 +83,7 @@ function Answers({ alarm, onClosed }) {
       </div>
       <div class="row">
         ${answer("Seen", "Tell the others that you know of it. It stays open.", acknowledge, Boolean(alarm.acknowledged_by) && isSaved)}
-        ${isFromModel(alarm) && answer("Normal", "Close it: nothing was wrong, and the model is to learn that.", () => close("normal"))}
+        ${(isFromModel(alarm) || alarm.is_drift) && answer("Normal", "Close it: nothing was wrong, and the model is to learn that.", () => close("normal"))}
         <${Action} name="Save" text="Fault…" shortcut="Alt+F" subject="alarm ${number} as a fault" about="Something was wrong with ${machine}. Later versions of the model must still catch it." fields=${faultFields}
           check=${({ fault }) => !fault.trim() && "Say in a word or two what was wrong."}
           command=${({ fault, note }) => ["alarms", "close", String(number), "--fault", fault, ...noteWords(note)]} run=${(values) => close("fault", values)} />
@@ -109,7 +109,7 @@ function Effect({ alarm, isErased }) {
       command=${() => ["alarms", "close", String(number), "--normal", "--force"]} run=${() => post("alarms.close", { alarms: [number], verdict, force: true })} />`;
   return html`
     ${notice(text && capital(`${text}.`), awaitsDecision(alarm) ? "warn" : "busy")}
-    ${verdict && html`<div class="row">${conflicts.map((other) => alarmLink({ number: other }))}${effect === "untested" && force}${takeBack}</div>`}`;
+    ${verdict && html`<div class="row">${conflicts.map((other) => alarmLink({ number: other }))}${effect === "untested" && force}${!(alarm.is_drift && effect === "learned") && takeBack}</div>`}`;
 }
 
 function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
@@ -128,7 +128,7 @@ function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
       </div>
       ${alarm.verdict && html`<p class="notice busy">Verdict: ${verdictText(alarm)}. Another answer corrects it.${alarm.note && `\nNote: ${alarm.note}`}</p>`}
       <${Effect} alarm=${alarm} isErased=${isErased} />
-      ${isFromModel(alarm) ? html`<${AlarmEvidence} alarm=${alarm} now=${now} isBrief=${isBrief} onErased=${setErased} />` : alarm.open && html`<p class="muted">Mend it, and the alarm ends by itself.</p>`}
+      ${alarm.is_drift ? null : isFromModel(alarm) ? html`<${AlarmEvidence} alarm=${alarm} now=${now} isBrief=${isBrief} onErased=${setErased} />` : alarm.open && html`<p class="muted">Mend it, and the alarm ends by itself.</p>`}
       <${Answers} alarm=${alarm} onClosed=${onClosed} />
     </article>`;
 }
