@@ -55,7 +55,8 @@ class AlarmSender:
 
     def on_update(self, now: float, worker: WatchReport, episodes: Iterable[Episode]) -> None:
         _, before = self._workers.get(worker.job, (now, None))
-        self._workers[worker.job] = (now, worker)
+        unsent = before.handovers if before and not worker.handovers else ()
+        self._workers[worker.job] = (now, replace(worker, handovers=unsent) if unsent else worker)
         self._is_urgent |= before is None or (before.challenge, before.verdicts) != (worker.challenge, worker.verdicts)
         self._has_changed |= before is None or _states(before) != _states(worker)
         for episode in episodes:
@@ -111,7 +112,8 @@ class AlarmSender:
         if self._unconfirmed and not self._is_urgent:
             self._retry_s = min(2 * self._retry_s, METERED_REPORT_EVERY_S if self.is_metered else MAX_RETRY_S)
         self._sent_at, self._is_urgent, self._has_changed = now, False, False
-        self._workers = {job: (at, each) for job, (at, each) in self._workers.items() if now < at + MAX_UPDATE_AGE_S}
+        workers = [(at, each) for at, each in self._workers.values() if now < at + MAX_UPDATE_AGE_S]
+        self._workers = {each.job: (at, replace(each, handovers=())) for at, each in workers}
         episodes = list(islice(self._pending.values(), MAX_EPISODES if self._is_clock_set else 0))
         self._number += 1
         self._unconfirmed[self._number] = (now, episodes)
@@ -119,7 +121,7 @@ class AlarmSender:
         return AlarmReport(
             self._node,
             self._number,
-            tuple(self._machines_in_fleet_time(worker) for _, worker in self._workers.values()),
+            tuple(self._machines_in_fleet_time(worker) for _, worker in workers),
             tuple(map(self._in_fleet_time, episodes)),
             has_more=len(episodes) < len(self._pending),
         )
@@ -137,4 +139,4 @@ class AlarmSender:
 
 
 def _states(worker: WatchReport) -> list[object]:
-    return [(machine.machine, machine.state) for machine in worker.machines]
+    return [worker.handover_states, *((machine.machine, machine.state) for machine in worker.machines)]

@@ -16,12 +16,12 @@ from fog_agent.shared.alarm_policy import alarm_store_file
 from fog_agent.shared.databases import Store, load
 from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.evidence import HISTORY_S
-from fog_common.wire.serving.alarms import Episode
+from fog_common.wire.serving.alarms import KEEP_HANDOVER_S, Episode, MachineId
 
 T = TypeVar("T")
 
 STORE_FORMAT: Final = 2
-"""Format 1 lacks slow and standing episodes."""
+"""Format 1 lacks slow and standing episodes, and the table of handovers."""
 MAX_TABLE_BYTES: Final = 200_000_000
 """Of the evidence, of the history, and of the samples in the lesson store."""
 MAX_STORED_EPISODES: Final = 20_000
@@ -33,6 +33,7 @@ _SCHEMA: Final = (
     "CREATE TABLE history (hour INTEGER, machine TEXT, at REAL, body BLOB)",
     # The hour comes first, so that a write changes one page of the index, and not one for each machine.
     "CREATE INDEX history_by_hour ON history (hour, machine)",
+    "CREATE TABLE IF NOT EXISTS handovers (model TEXT, machine BLOB, at REAL, body BLOB, PRIMARY KEY (model, machine))",
 )
 
 
@@ -49,6 +50,16 @@ class AlarmStore(Store):
                 "INSERT INTO facts VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET body = ?2 WHERE body != ?2",
                 ((name, msgspec.msgpack.encode(value)) for name, value in facts.items()),
             )
+
+    def handovers(self, model: str) -> dict[MachineId, bytes]:
+        return dict(self._load(tuple[MachineId, bytes], "SELECT body FROM handovers WHERE model = ?", model))
+
+    def save_handovers(self, model: str, at: float, handovers: Mapping[MachineId, bytes]) -> None:
+        with self._open() as database:
+            rows = (
+                (model, msgspec.msgpack.encode(pair[0]), at, msgspec.msgpack.encode(pair)) for pair in handovers.items()
+            )
+            database.executemany("REPLACE INTO handovers VALUES (?, ?, ?, ?)", rows)
 
     def latest_time(self) -> float:
         with self._open() as database:
@@ -110,6 +121,7 @@ class AlarmStore(Store):
             erased = keys_to_erase(evidence, dict.fromkeys(faults if evidence_days else (), 1), at - evidence_s)
             database.executemany("DELETE FROM evidence WHERE key = ?", erased)
             database.execute("DELETE FROM history WHERE at <= ?", (at - min(evidence_s, HISTORY_S),))
+            database.execute("DELETE FROM handovers WHERE at < ?", (at - KEEP_HANDOVER_S,))
             total_bytes = 0
             with closing(database.execute("SELECT rowid, length(body) FROM history ORDER BY rowid DESC")) as rows:
                 surplus = next(

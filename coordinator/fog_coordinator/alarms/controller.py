@@ -10,13 +10,16 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.protocol import PROTOCOL
-from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, WatchReport
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, SignedSettings, WatchReport
 from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_common.wire.text import duration_words, format_list
 from fog_coordinator.alarms import machine_table, notifier, records, watch_table
 from fog_coordinator.alarms.drift import DriftAlarms
+from fog_coordinator.alarms.handovers import Handovers
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
 from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.alarms.node_settings import NodeSettings
@@ -56,6 +59,7 @@ class AlarmController:
         self.drift = DriftAlarms(fleet_state, self.records)
         self.watches = WatchTable(tables[watch_table.TABLE].values(), effects)
         self.settings = NodeSettings(fleet_state, self.table, self.records, self.verdicts, self.watches)
+        self._handovers = Handovers(fleet_state, self.table, self.states)
         self.conditions: dict[Watch, Condition] = {}
         """As of the last sweep."""
         self._suspected_since: dict[tuple[str, str, str], float] = {}
@@ -82,6 +86,9 @@ class AlarmController:
             self.settings.remember_returned(time, node.node, worker)
             self.verdicts.on_receipts(now, node.node, worker.verdicts)
             self._begin_periods(time, node.node, worker)
+            for other in self._nodes.known(sorted(self._handovers.on_report(time, node, worker))):
+                if other.online and other.profile.reports_alarms:
+                    self._send(other, AlarmReceipt(0, time))
         if report.episodes:
             watches = self.table.watches_on(node.node)
             sources = {*(node.profile.sources or ()), *(watch.id.source for watch in watches)}
@@ -94,9 +101,13 @@ class AlarmController:
                     self.records.add_episode(node.node, node.profile.site, episode, time, period, witness)
             self._announce(time)
             self.notifier.send_due(now)
-        outdated = (each for each in workers.values() if not self.settings.are_applied(time, node.node, each))
-        settings = tuple(self.settings.signed(time, node.node, worker) for worker in outdated)
-        self._send(node, AlarmReceipt(report.number, time, settings))
+        settings: list[SignedSettings] = []
+        for worker in workers.values():
+            is_full = any(each.handovers for each in settings)
+            handovers = () if is_full else self._handovers.take_due(now, node, worker)
+            if handovers or not self.settings.are_applied(time, node.node, worker):
+                settings.append(replace(self.settings.signed(time, node.node, worker), handovers=handovers))
+        self._send(node, AlarmReceipt(report.number, time, tuple(settings)))
 
     def on_timer(self, now: float) -> None:
         if now >= self._next_sweep_at:

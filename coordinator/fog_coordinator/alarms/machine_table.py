@@ -1,4 +1,4 @@
-"""The stored facts about machines: which should be watched, how sensitive they are, and their silences."""
+"""The stored facts about machines: which should be watched, how sensitive they are, their silences and handovers."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import Silence
-from fog_common.wire.serving.alarms import MachineId
+from fog_common.wire.serving.alarms import KEEP_HANDOVER_S, MachineId
 from fog_common.wire.serving.sources import SourceKind
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 TABLE: Final = "machines"
 KEEP_SILENCE_S: Final = 7 * 86_400.0
 """An alarm that is reported late may have happened during a silence that has ended."""
+MAX_HANDOVERS_BYTES: Final = 256_000_000
 MAX_FORGOTTEN: Final = 1024
 """Of the forgotten machines that no job has any more, so many are remembered."""
 
@@ -69,8 +70,20 @@ class StoredSilence(Struct, frozen=True, tag="silence"):
     silence: Silence
 
 
+class StoredHandover(Struct, frozen=True, tag="handover"):
+    key: tuple[str, str, MachineId]
+    """The model, the site and the machine."""
+    node: str
+    at: float
+    digest: str
+    content: bytes
+
+
+MachineRow = Watch | Forgotten | Sensitivity | StoredSilence | StoredHandover
+
+
 class MachineTable:
-    def __init__(self, rows: Iterable[Watch | Forgotten | Sensitivity | StoredSilence], effects: EffectQueue) -> None:
+    def __init__(self, rows: Iterable[MachineRow], effects: EffectQueue) -> None:
         self._effects = effects
         self.watches: dict[tuple[str, str], dict[MachineId, Watch]] = {}
         """By job and node."""
@@ -79,11 +92,14 @@ class MachineTable:
         """By node, the names of the machines that have a sensitivity."""
         self._silences: dict[tuple[str, str], Silence] = {}
         self._forgotten: dict[tuple[str, str, MachineId], Forgotten] = {}
+        self.handovers: dict[tuple[str, str, MachineId], StoredHandover] = {}
         for row in rows:
             if isinstance(row, Watch):
                 self.watches.setdefault((row.job, row.node), {})[row.id] = row
             elif isinstance(row, Forgotten):
                 self._forgotten[row.model, row.machine, row.id] = row
+            elif isinstance(row, StoredHandover):
+                self.handovers[row.key] = row
             elif isinstance(row, Sensitivity):
                 self._index(row)
             else:
@@ -149,7 +165,17 @@ class MachineTable:
         self._silences[key] = silence
         self._write(("silence", *key), StoredSilence(silence))
 
+    def put_handover(self, handover: StoredHandover) -> None:
+        """One that finds no room is dropped. It pushes out no other, or their nodes would send them in turns."""
+        others = sum(len(each.content) for each in self.handovers.values() if each.key != handover.key)
+        if others + len(handover.content) <= MAX_HANDOVERS_BYTES:
+            self.handovers[handover.key] = handover
+            self._write(("handover", *handover.key), handover)
+
     def prune(self, time: float) -> None:
+        for old in [each for each in self.handovers.values() if each.at < time - KEEP_HANDOVER_S]:
+            del self.handovers[old.key]
+            self._write(("handover", *old.key), None)
         for key, silence in list(self._silences.items()):
             if silence.until < time - KEEP_SILENCE_S:
                 del self._silences[key]

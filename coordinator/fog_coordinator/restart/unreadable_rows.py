@@ -13,7 +13,7 @@ import msgspec
 
 from fog_common.wire.api.access_control import AuditEntry, NodeLabels, NodeRecord
 from fog_coordinator.alarms.lost_disks import LostDisk
-from fog_coordinator.alarms.machine_table import Forgotten, Sensitivity, StoredSilence, Watch
+from fog_coordinator.alarms.machine_table import MachineRow
 from fog_coordinator.alarms.notifier import WaitingNotice
 from fog_coordinator.alarms.records import AlarmRecord
 from fog_coordinator.alarms.watch_table import MachinePeriod, SourceWatch
@@ -40,7 +40,7 @@ _MSGPACK_TYPES: Final[dict[str, Any]] = {
     "tickets": EnrolmentToken,
     "audit": AuditEntry,
     "alarms": AlarmRecord,
-    "machines": Watch | Forgotten | Sensitivity | StoredSilence,
+    "machines": MachineRow,
     "notices": WaitingNotice,
     "watches": SourceWatch | MachinePeriod,
     "losses": LostDisk,

@@ -10,7 +10,9 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
+from fog_agent.worker.alarms.handovers import HeldHandovers
 from fog_common.wire.api.requests import CloseAlarms, ListMachines
+from fog_common.wire.serving.alarms import MAX_HANDOVER_BYTES
 from fog_coordinator.placement.eligible import is_available
 from fog_sim.faults import Fault, Schedule, random_schedule
 from support.few import tiered_cases
@@ -369,3 +371,33 @@ def test_each_fault_has_one_alarm_however_often_its_machine_moves(monkeypatch, t
     for one, later in combinations(alarms, 2):
         overlap_s = min(one.ended_at, later.ended_at) - max(one.started_at, later.started_at)
         assert overlap_s <= WINDOW_S or later.ended_at > (one.closed_at or inf), (one, later, faults)
+
+
+def test_a_handover_waits_on_the_other_nodes_through_restarts_and_travels_only_when_it_changes(world, monkeypatch):
+    carried, take = [], HeldHandovers.take
+    monkeypatch.setattr(HeldHandovers, "take", lambda self, got, *rest: (carried.extend(got), take(self, got, *rest)))
+
+    def offer(node, **handovers):
+        world.watching[node].pumps.sensitivity.handovers = handovers
+        world.wait(30)
+
+    def held(machine):
+        by_node = {name: each.pumps.sensitivity.by_series.get(machine) for name, each in world.watching.items()}
+        return {name: each.handover for name, each in by_node.items() if each and each.handover}
+
+    holders, large = world.holders(), random.randbytes(150_000)
+    first = holders["a"]
+    second, third = others = sorted({*NODES} - {first})
+    own, foreign = (next(name for name in "bcdef" if (holders[name] == first) == is_own) for is_own in (True, False))
+    offer(first, a=large, **{own: bytes(MAX_HANDOVER_BYTES + 1), foreign: b"stale"})
+    assert (held("a"), held(own), held(foreign)) == (dict.fromkeys(others, large), {}, {})
+    world.inject_fault("kill_coordinator")
+    world.inject_fault("kill_agent", second)
+    world.wait(45)
+    assert held("a") == dict.fromkeys(others, large) and len(carried) == 3  # one request and two copies
+
+    world.inject_fault("power_loss", first, 70)
+    world.wait(35)
+    offer(successor := world.holders()["a"], a=b"newer")
+    world.wait(30)
+    assert held("a") == {first: b"newer", second: b"newer", third: b"newer", successor: large}

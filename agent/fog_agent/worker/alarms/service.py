@@ -21,6 +21,7 @@ from fog_agent.shared.lesson_store import LessonStore, StoredMachine
 from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
 from fog_agent.shared.state_files import set_aside_at
 from fog_agent.sources.base import Example
+from fog_agent.worker.alarms.handovers import HeldHandovers
 from fog_agent.worker.alarms.keeper import AlarmKeeper
 from fog_agent.worker.alarms.learning import LearningRecorder
 from fog_agent.worker.alarms.machine import SourceRules
@@ -38,6 +39,7 @@ from fog_common.wire.data.evidence import MAX_PICTURE_SIDE, Evidence, EvidencePh
 from fog_common.wire.data.examples import ExampleAction, OrderContent
 from fog_common.wire.serving.alarms import (
     SILENT_GRACE_S,
+    MachineSettings,
     SignedSettings,
     WatchReport,
     WatchSettings,
@@ -95,6 +97,7 @@ class AlarmService:
         self._receipts: dict[GivenVerdict, VerdictReceipt | None] = {}
         self._keeper = AlarmKeeper(setup.job, self._rules, plan.alarm_classes, store, lessons, setup.alarm_clock, now)
         self._settings = HeldSettings(setup, model, store)
+        self._handovers = HeldHandovers(setup, model, store)
         self._roles: dict[str, SourceRoles] = {}
         """Those with which the settings were applied."""
         self._sent_essentials: object = None
@@ -107,6 +110,7 @@ class AlarmService:
         self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
         with self._keeper.noting_problems():
             self._settings.restore()
+            self._handovers.restore()
         self._apply(now)
         for name, feed in feeds.items():
             feed.sensitivity.place = self._rules[name].place
@@ -136,6 +140,7 @@ class AlarmService:
             self._keeper.clock = frame
             self._apply(now)
         elif frame is not None and self._settings.take(frame):
+            self._handovers.take(frame.handovers, self._settings)
             self._apply(now)
             with self._keeper.noting_problems():
                 self._settings.save()
@@ -162,9 +167,18 @@ class AlarmService:
         if has_changed or now >= self._update_at:
             self._sent_essentials, self._update_at = essentials, next_tick(now, UPDATE_EVERY_S)
             challenge, digest = self._settings.challenge, self._settings.digest
+            handovers = (self._handovers.states(self._feeds, self._rules), self._handovers.answers)
             report = WatchReport(
-                self._setup.job, self._setup.incarnation, challenge, digest, tuple(machines), receipts, problem
+                self._setup.job,
+                self._setup.incarnation,
+                challenge,
+                digest,
+                tuple(machines),
+                receipts,
+                problem,
+                *handovers,
             )
+            self._handovers.answers = ()
             self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings.problem))
         self._save(now)
 
@@ -180,6 +194,8 @@ class AlarmService:
 
     def _save(self, now: float, is_last: bool = False) -> None:
         self._keeper.save(now, is_last)
+        with self._keeper.noting_problems():
+            self._handovers.save(self._keeper.clock.steady(now))
         self._recorder.save(self._fleet_time(now), self._keeper.clock.steady(now), is_last)
 
     def _fleet_time(self, now: float) -> float:
@@ -255,9 +271,11 @@ class AlarmService:
         self._keeper.set_settings(settings.machines)
         self._receipts = {given: self._receipts.get(given) for given in settings.verdicts}
         ahead_s = self._fleet_time(now) - now
+        held = self._handovers.held
+        machines = (*map(MachineSettings, held), *settings.machines)
         for name, feed in self._feeds.items():
             rules = self._rules[name]
-            by_series = {rules.series_of(each.machine): each for each in settings.machines if rules.has(each.machine)}
+            by_series = {rules.series_of(each.machine): each for each in machines if rules.has(each.machine)}
             feed.set_forgotten(
                 {series: at for series, each in by_series.items() if (at := each.forgotten_at) is not None}
             )
@@ -270,6 +288,7 @@ class AlarmService:
                     bool(each.learning),
                     each.is_in_alarm,
                     each.released,
+                    held.get(each.machine, b""),
                 )
                 for series, each in by_series.items()
             }

@@ -10,6 +10,7 @@ import msgspec
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_common.errors import FogError, WireError
+from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
 from fog_common.wire.serving.alarms import SignedSettings, WatchSettings, settings_digest
 from fog_common.wire.types import decode_checked
 
@@ -24,6 +25,9 @@ class HeldSettings:
         self.revoked: Sequence[str] = ()
         self.challenge = secrets.token_hex(12)
         self.problem = ""
+        self.keys: IdentityKeys | None = None
+        self.signer: CertificateHolder | None = None
+        """The coordinator, once it has signed some."""
         self._content = b""
         self._setup, self._store, self._fact = setup, store, f"settings of {model}"
 
@@ -69,3 +73,4 @@ class HeldSettings:
             raise WireError(
                 "the coordinator has not signed them; check its `identity`, and who can write to the broker"
             )
+        self.keys, self.signer = keys, signer

@@ -1,6 +1,7 @@
 """The messages in which a node reports its machines and alarms, and is given their settings (ADR 99).
 
-Only a node with `policy.alarms` sends any of them. They name quantities and classes, and carry no readings.
+Only a node with `policy.alarms` sends any of them. They name quantities and classes, and carry no readings. Only a
+`Handover` tells as much as a baseline.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
+from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_MACHINES, MAX_SOURCES, SOURCE_KINDS, Problem, SourceKind
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, LearningPeriod, Time, VerdictReceipt
@@ -31,6 +33,8 @@ MIN_JOIN_S: Final = 300.0
 MAX_SPAN_S: Final = 7 * 86_400.0
 MAX_CAUSES: Final = 6
 MAX_EPISODES: Final = 100
+MAX_HANDOVER_BYTES: Final = 2_000_000
+KEEP_HANDOVER_S: Final = 30 * 86_400.0
 MAX_SCORE: Final = 1e9
 REPORT_EVERY_S: Final = 15.0
 METERED_REPORT_EVERY_S: Final = 900.0
@@ -99,6 +103,25 @@ class MachineReport(Struct, frozen=True, array_like=True):
     """For an unwatched machine, why the model gets no input from it."""
 
 
+class Handover(Struct, frozen=True, array_like=True):
+    """What a node needs that takes a machine over, such as its recent baseline. An empty one asks for it."""
+
+    machine: MachineId
+    body: bytes | SealedEnvelope
+
+
+class HandoverState(Struct, frozen=True, array_like=True):
+    """The digests of the handover that a node has got, and of its own."""
+
+    machine: MachineId
+    held: ShortStr
+    offered: ShortStr
+    offered_bytes: NonNegativeInt
+
+
+Handovers = Annotated[tuple[Handover, ...], Meta(max_length=MAX_SOURCES * MAX_MACHINES)]
+
+
 class WatchReport(Struct, frozen=True, array_like=True):
     """The machines of one worker, as they are now."""
 
@@ -112,6 +135,9 @@ class WatchReport(Struct, frozen=True, array_like=True):
     """For those in its present settings."""
     learning_problem: Problem = ""
     """Why its machines learn nothing in their learning periods, and what to do."""
+    handover_states: Annotated[tuple[HandoverState, ...], Meta(max_length=4 * MAX_SOURCES * MAX_MACHINES)] = ()
+    handovers: Handovers = ()
+    """Those that its last settings have asked for. They are sent once."""
 
 
 class AlarmReport(Struct, frozen=True, tag="AlarmReport", omit_defaults=True):
@@ -159,6 +185,8 @@ class SignedSettings(Struct, frozen=True, tag="settings"):
     signature: ShortBytes = b""
     revoked: FleetItems[ShortStr] = ()
     """The operators whose verdicts do not count. The daemon sets this for its worker."""
+    handovers: Handovers = ()
+    """They are no part of the content, so that they travel once. Their envelopes have signatures of their own."""
 
     def bytes_to_sign(self, node: str) -> bytes:
         return b"foglearn alarm settings: " + msgspec.msgpack.encode((node, self.job, self.challenge, self.content))

@@ -27,13 +27,22 @@ from fog_agent.worker.alarms.verdicts import store_verdict
 from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.feeds import _source_file
 from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity, SeriesSettings
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused
+from fog_common.identity.handovers import open_handover, seal_handover
 from fog_common.identity.keyring import Keyring
 from fog_common.wire.data.evidence import HISTORY_S, MAX_POINTS
 from fog_common.wire.data.examples import OrderContent
-from fog_common.wire.serving.alarms import AlarmReceipt, MachineId, MachineSettings, SignedSettings, WatchSettings
+from fog_common.wire.serving.alarms import (
+    AlarmReceipt,
+    Handover,
+    MachineId,
+    MachineSettings,
+    SignedSettings,
+    WatchSettings,
+)
 from fog_common.wire.serving.sources import alarm_mismatch
 from fog_common.wire.serving.verdicts import GivenVerdict, LearningPeriod
 from foglearn.fleet.identities import Identities
@@ -278,3 +287,33 @@ def test_the_threshold_of_an_older_model_is_set_as_a_multiple_of_its_own():
 def test_a_machines_hold_time_replaces_the_jobs_but_thins_no_stream_of_all_answers(hold_s, expected):
     changes = ChangeFilter(hold_s)
     assert [time for time in range(5) if changes.event(answer(time, True, time), 3.0)] == expected
+
+
+@pytest.mark.parametrize("withhold", [(), ("own_model",)])
+def test_a_handover_is_sealed_both_ways_and_leaves_only_if_a_baseline_may(tmp_path, withhold):
+    identities, pump = Identities(tmp_path, "main"), MachineId("pump", "a")
+    identity, keys = identities.issue("node-1", "node"), Keyring.read(identities.issue("coordinator", "coordinator"))
+    node, holder = Node(tmp_path, identity=identity, withhold=withhold), Keyring.read(identity).local_holder
+    node.pumps.roles, node.pumps.sensitivity.handovers = SourceRoles({"a": "watch"}), {"a": b"last week"}
+    node.run(0.1, 1)
+
+    def exchange(handover):
+        settings = SignedSettings("s", node.updates[-1].worker.challenge, b"", keys.certificate, handovers=(handover,))
+        node.service.step(node.now, replace(settings, signature=keys.sign(settings.bytes_to_sign("node-1"))))
+        return node.updates[-1].worker
+
+    report = exchange(Handover(pump, b""))
+    assert [open_handover(keys, holder, "s", each) for each in report.handovers] == [b"last week"] * (not withhold)
+    assert b"last week" not in msgspec.msgpack.encode(report)
+    sealed = seal_handover(keys, holder, "s", pump, b"newer")
+    for handover in (sealed, Handover(pump, b"forged"), replace(sealed, machine=MachineId("pump", "b"))):
+        exchange(handover)
+        assert {name: each.handover for name, each in node.pumps.sensitivity.by_series.items()} == {"a": b"newer"}
+
+
+def test_a_store_of_format_1_keeps_what_it_has_and_gets_format_2(tmp_path):
+    (store := AlarmStore(tmp_path)).set_facts({"a": 1})
+    with closing(sqlite3.connect(store.file)) as database:
+        database.executescript("DROP TABLE handovers; PRAGMA user_version = 1")
+        assert (store.fact("a", int), store.handovers("m")) == (1, {})
+        assert database.execute("PRAGMA user_version").fetchone() == (2,)
