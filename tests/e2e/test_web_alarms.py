@@ -249,6 +249,13 @@ def test_what_was_typed_outlasts_seen_another_screen_and_the_end_of_its_alarm(vi
     expect(visitor.row("History", "Alarm 1")).to_contain_text("lens cleaned")
     expect(card(visitor, 1)).to_have_count(0)
 
+    with api.pool.client():
+        api.world.report(replace(outage, key="slow", machine=PUMP, kind="slow", change=7, reason="flow has fallen"))
+    expect(card(visitor, 4)).to_contain_text("flow has fallen")
+    visitor.button("Release…", card(visitor, 4)).click()
+    assert confirm(visitor, Note="new seal") == "fogctl alarms release 4 --note 'new seal'"
+    expect(visitor.row("History", "Alarm 4")).to_contain_text(f"released by {USER}")
+
 
 def test_the_banner_follows_a_verdict_that_somebody_else_changes(visitor, api):
     banner = visitor.page.get_by_role("status").filter(has_text="Alarm 2")

@@ -10,6 +10,7 @@ import pytest
 from fog_common.identity.keyring import Keyring
 from fog_common.wire.api.requests import CloseAlarms, ReopenAlarms
 from fog_common.wire.data.examples import OrderContent
+from fog_common.wire.serving.alarms import AlarmReport, Episode, MachineId
 from fogctl import app
 from fogctl.session import Session
 from foglearn.alarms import with_signatures
@@ -35,6 +36,7 @@ def fogctl(monkeypatch, tmp_path, capsys):
         assert app.run(shlex.split(line)) == exit_code
         return "".join(capsys.readouterr())
 
+    run.world = world
     return run
 
 
@@ -55,6 +57,18 @@ def test_an_alarm_is_listed_explained_and_answered(fogctl):
     assert "Nothing is silenced" in fogctl("alarms silence b --end")
     tuned = fogctl("alarms set b --threshold 2 --hold 9")
     assert "2 ×" in tuned and "9 s" in tuned and "yet to confirm" not in tuned
+
+
+def test_a_slow_change_shows_its_trend_and_stands_after_a_verdict_until_it_is_released(fogctl):
+    facts = {"model": "m", "version": 1, "machine": MachineId("pump", "b"), "started_at": 0, "recurred_at": 0}
+    slow = Episode(key="k", revision=1, kind="slow", change=7, peak=2.1, reason="flow has fallen", **facts)
+    fogctl.world.node_of("b").send(AlarmReport("node-1", 1, episodes=(slow,)))
+    fogctl.world.wait(1)
+    assert "a slow change to 2.1 × the threshold; flow has fallen; stands" in fogctl("alarms")
+    fogctl.world.request("alarms.close", alarms=[2], verdict="expected")
+    assert "`fogctl alarms release 2`" in fogctl("alarms show 2")
+    assert f"released by {USER}" in fogctl("alarms release 2 --note 'new seal'")
+    assert "new seal" in (shown := fogctl("alarms show 2")) and "alarms release" not in shown
 
 
 def test_bad_input_says_what_to_do_and_changes_nothing(fogctl):

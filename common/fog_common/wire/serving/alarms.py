@@ -107,7 +107,7 @@ class Handover(Struct, frozen=True, array_like=True):
     """What a node needs that takes a machine over, such as its recent baseline. An empty one asks for it."""
 
     machine: MachineId
-    body: bytes | SealedEnvelope
+    body: Annotated[bytes, Meta(max_length=MAX_HANDOVER_BYTES)] | SealedEnvelope
 
 
 class HandoverState(Struct, frozen=True, array_like=True):
