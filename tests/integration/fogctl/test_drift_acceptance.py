@@ -11,6 +11,7 @@ from fog_common.wire.api.requests import AcceptDrift, CloseAlarms, ListAlarms
 from fog_common.wire.control.messages import Request
 from fog_common.wire.serving.drift_text import describe_drift
 from fog_common.wire.serving.monitoring import ACCEPTANCE_LIFETIME_S, DriftState
+from fog_coordinator.alarms.records import AlarmRecord
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.security.operators import Operators
@@ -68,6 +69,15 @@ def test_a_fault_is_no_slow_change_and_alarms_end_with_their_job(world):
     world.request("job.stop", job="s")
     world.wait(90.0)
     assert all(each.ended_at for each in alarms(world))
+
+
+def test_a_camera_that_its_source_has_reported_gets_no_second_alarm(monkeypatch):
+    world = DriftWorld(monkeypatch).serve()
+    records = world.coordinator.core.alarms.records
+    camera = AlarmRecord(kind="unwatched", machine="node-1/cam", node="node-1", site="home", model="m", started_at=0.5)
+    records.add(camera)
+    world.report({"node-1": alarm("black"), "node-2": alarm("black")})
+    assert [each.machine for each in alarms(world)] == ["node-2", "node-1/cam"]
 
 
 @pytest.mark.parametrize(("later", "carried_out"), [(alarm(), [("node-1", False)]), (alarm("black"), [])])
