@@ -100,7 +100,7 @@ class NodeSettings:
             released: set[int] = set()
             for record in self._records.latest(name, watch.model):
                 if record.released_by and record.ended_at is None:
-                    released |= record.changes
+                    released.update(record.changes)
                 if record.kind == "anomaly" and record.ended_at is None and not record.stands and machine_id in shared:
                     witnesses.update(part.node for part in record.parts if part.ended_at is None)
                 if record.may_recur(time):

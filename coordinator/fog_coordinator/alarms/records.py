@@ -58,7 +58,6 @@ class Part(Struct, array_like=True, gc=False):
     revision: int = 0
     count: int = 0
     ended_at: float | None = None
-    change: int = 0
 
 
 class Witness(NamedTuple):
@@ -91,6 +90,8 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     count: int = 0
     span_s: float = 0.0
     parts: tuple[Part, ...] = ()
+    changes: tuple[int, ...] = ()
+    """Two nodes that have watched at once may each have named one."""
     silenced: bool = False
     due_message: str = "alarm"
     """The next message that it causes: `alarm`, `worse`, `end`, or none."""
@@ -115,11 +116,6 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     @property
     def is_from_model(self) -> bool:
         return self.kind in MODEL_KINDS
-
-    @property
-    def changes(self) -> set[int]:
-        """Two nodes that have watched at once may each have named one."""
-        return {part.change for part in self.parts if part.change}
 
     @property
     def stands(self) -> bool:
@@ -295,8 +291,9 @@ class AlarmRecords:
                 record = seen or self._joined(new, lasts_until)
                 count = episode.count if seen else min(part.count, episode.count - 1)
                 part = self._add_part(record, Part(node, episode.key, count=count))
-        part.change = episode.change or part.change
-        self._index_changes(record)
+        if episode.change not in (0, *record.changes) and len(record.changes) < MAX_PARTS:
+            record.changes += (episode.change,)
+            self._index_changes(record)
         if (witness or standing) and has_machine and None in (part.ended_at, episode.ended_at):
             _take_over(record, node, episode, min(lasts_until, time))
         if episode.ended_at is None:
