@@ -87,6 +87,14 @@ def test_one_verdict_ends_a_new_state_for_good_and_faults_still_alarm(tmp_path, 
         assert plant.run(CYCLE, a=fault)
 
 
+@pytest.mark.parametrize(("cycles", "gain", "seen"), [(False, 0.06, 16), (False, 100, 200), (True, 0.001, 20)])
+def test_a_quantity_is_still_watched_after_its_new_unit_was_called_normal(tmp_path, cycles, gain, seen):
+    plant, unit = Hall(tmp_path, cycles=cycles), {"flow": gain}
+    assert not plant.run(2 * CYCLE + 30) and plant.run(seen, a=unit)
+    assert plant.judge("normal") == ("learned",) and not plant.run(3 * CYCLE, a=unit)
+    assert plant.run(20, a={"flow": 0.65 * gain}) and plant.alarms[-1].ended_at is None
+
+
 def test_a_verdict_changes_no_other_machine_and_can_be_taken_back(tmp_path):
     plant = Hall(tmp_path, "abc", cycles=False)
     plant.run(40, b=CLOG)

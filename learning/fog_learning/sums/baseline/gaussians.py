@@ -7,6 +7,7 @@ from math import sqrt
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_learning.array_type import Array
 from fog_learning.models.baseline import Gaussian
@@ -87,6 +88,13 @@ class BlockGaussian:
             distances[blocks == block] = np.square(np.nan_to_num(features[blocks == block] - mean) @ whitening).sum(1)
         return distances
 
+    def left_over(self, features: Array) -> Array:
+        """Return the features as they would be under the mean conditions. They are in the units of the sums."""
+        _, mean, covariance = _moments(self._sums.sum(0))
+        centre = self._shift + mean
+        left = centre + np.nan_to_num(features - centre) @ self._residuals(covariance)
+        return np.where(np.isnan(features), np.nan, left)
+
     def stored(self, threshold: float) -> Gaussian:
         mean, whitening = self._arrays(self._sums.sum(0))
         return Gaussian(mean.tobytes(), (whitening / np.sqrt(threshold)).tobytes(), self.windows, threshold)
@@ -120,6 +128,12 @@ def _moments(sums: Array) -> tuple[Array, Array, Array]:
     mean = np.diag(totals) / counts.clip(1)
     products = sums[quantities:, quantities:] - totals * mean - (totals * mean).T + pair_counts * np.outer(mean, mean)
     return counts, mean, products / np.sqrt(np.outer(counts.clip(1), counts.clip(1)))
+
+
+def rescaled(state: Gaussian, gains: Array, offsets: Array | float = 0.0) -> Gaussian:
+    """Return the state in which gains * features + offsets score as the features did."""
+    mean, whitening = arrays_of(state)
+    return replace(state, mean=(gains * mean + offsets).tobytes(), whitening=(whitening / gains[:, None]).tobytes())
 
 
 def reaches_of(state: Gaussian) -> Array:

@@ -22,11 +22,13 @@ from fog_learning.sums.baseline.gaussians import (
     BlockGaussian,
     block_sums,
     noise_threshold,
+    rescaled,
     threshold_of,
     weighted_quantile,
 )
 from fog_learning.sums.baseline.outliers import (
     LONG_REACH,
+    MAX_ONE_OFF_SHARE,
     REACH,
     Stretch,
     excess_of,
@@ -36,7 +38,9 @@ from fog_learning.sums.baseline.outliers import (
 )
 from fog_learning.sums.baseline.outputs import arrays_of, scores_of
 from fog_learning.sums.baseline.regimes import regimes_of
-from fog_learning.sums.baseline.sampling import MachineSample, Points
+from fog_learning.sums.baseline.sampling import MAX_STEADY_SHARE, MachineSample, Points
+from fog_learning.sums.baseline.steps import conversion, converted, steps_of
+from fog_learning.sums.baseline.taught import step_state
 
 MIN_WINDOWS: Final = 10
 # The least variance of a level and of a spread, as shares of the quantity's own scale.
@@ -46,8 +50,8 @@ LONG_FLOOR: Final = (0.005, 0.00125)
 OUTLIER_FLOOR: Final = (0.002, 0.1)
 CONSTANT_TOLERANCE: Final = 0.05
 """A quantity that never changed is taken to vary by this share of its value, or of 1."""
-MAX_STEADY_SHARE: Final = 0.1
-"""A window is in one state if its standard deviation is below this share of the step between the states."""
+MAX_HELD_SHARE, MIN_HELD_CHANGES = 0.05, 3
+"""A slow or coarse sensor changes in so few windows that their variance says nothing about its ordinary steps."""
 GLITCH_EXCESS: Final = 5.0
 """What recurs but forms no state is learned with the rest, unless it is so far out that it would blind the model."""
 MAX_TIGHT_RISE: Final = 1.5
@@ -82,13 +86,18 @@ class MachineFit:
         self._max_pause = max(self._brief_windows, sample.long_rows // 2)
         self.short = _with_usual_quantities(sample.short.points())
         self.lacks = tuple(np.flatnonzero(np.isnan(np.hsplit(self.short.features, 2)[0]).all(0)).tolist())
+        self.long = _with_usual_quantities(sample.long.points())
         self._unit, self._constant_floor = _scales(self.short)
+        earlier = self._convert_steps(sample.long_rows, windowing.period or 1)
         states = self._fit_states()
         self.scores = scores_of(states, self.short.features)
-        self.long = _with_usual_quantities(sample.long.points())
+        for copies in [
+            [rescaled(state, 1 / gains, -offsets / gains) for state in states] for gains, offsets in earlier
+        ]:
+            states += [*copies, step_state(copies[0], states[0], 1.0)]
         long = self._fit_long(sample.long_rows, windowing.period or 1, has_timestamps)
         self.findings += [Finding(time, time, column, 1.0, True, 1) for time, column in sample.spikes]
-        self.baseline = Baseline(tuple(states), long, sample.long_rows if long else 0)
+        self.baseline = Baseline(tuple(states[:MAX_STATES]), long, sample.long_rows if long else 0)
 
     @property
     def cycles(self) -> float:
@@ -98,6 +107,34 @@ class MachineFit:
         weights = self.short.weights * with_scores
         scored = (weights.sum(), weights @ (self.scores > 1), weights @ self.scores)
         return Coverage(*np.array((self.rows, self.rows * row_s, self.cycles, *scored), float).clip(0, 1e15).tolist())
+
+    def _convert_steps(self, long_rows: int, period: float) -> list[tuple[Array, Array]]:
+        """Return the conversions of the earlier levels that have lasted and so stay normal, the latest first."""
+        points, cycle_rows = self.short, self.cycle.rows if self.cycle else 0.0
+        part_rows = max(self._brief_windows / 1.5, 1.25 * cycle_rows)
+        self.steps = steps_of(points, part_rows, self._conditions)
+        if self._conditions and not self.steps:  # a new unit would have spoilt the regression
+            self.steps = steps_of(self._left_over(points), part_rows, self._conditions, is_left_over=True)
+        margin = self._window_time + cycle_rows * period
+        if not self.steps or len((short := converted(points, self.steps, margin)).times) < MIN_WINDOWS:
+            self.steps = []
+            return []
+        self.short, self.long = short, converted(self.long, self.steps, margin + long_rows * period)
+        self._unit, self._constant_floor = _scales(short)
+        if (cycle := self.cycle) and any(step.column in cycle.columns for step in self.steps):
+            levels = short.features[:, cycle.columns[0]]
+            low, high = (float(np.median(levels[side])) for side in (levels <= levels.mean(), levels >= levels.mean()))
+            self.cycle = cycle._replace(low=low, high=high)
+            return []  # the one long window could not have both levels
+        times = np.unique([step.time for step in self.steps])
+        has_lasted = np.diff(np.interp(times, points.times, points.progress), prepend=0) > MAX_ONE_OFF_SHARE
+        return [*zip(*conversion(self.steps, times[has_lasted][::-1], points.features.shape[1] // 2), strict=True)]
+
+    def _left_over(self, points: Points) -> Points:
+        if not (self._conditions and len(points.times)):
+            return points
+        model = self._block_gaussian(points, blocks_of(points), self._floor(FLOOR))
+        return points._replace(features=model.left_over(points.features))
 
     def _floor(self, shares: tuple[float, float]) -> Array:
         return np.asarray(self._constant_floor + np.repeat(shares, len(self._unit) // 2) * self._unit)
@@ -118,7 +155,7 @@ class MachineFit:
         shares = STATE_FLOOR if len(members) > 1 else FLOOR
         excess = np.zeros_like(points.features)
         for is_member in members:
-            excess[is_member] = excess_of(points.where(is_member), self._floor(OUTLIER_FLOOR), REACH)
+            excess[is_member] = excess_of(self._left_over(points.where(is_member)), self._floor(OUTLIER_FLOOR), REACH)
         once, recurring = recurrences(points, stretches_of(points, excess, self._max_pause, self._brief_windows))
         self.findings += [self._finding(points, [stretch], self._window_time) for stretch in once]
         is_learned = _outside(points, self.findings, self._window_time)
@@ -138,7 +175,7 @@ class MachineFit:
         self._unit, self._constant_floor = _scales(points.where(is_common))
         members = [is_member & is_common for is_member in members]
         common = points.where(is_common)
-        if len(members) == 1 and len(regimes := regimes_of(common, MAX_STATES - len(rare_states))) > 2:
+        if len(members) == 1 and len(regimes := regimes_of(self._left_over(common), MAX_STATES - len(rare_states))) > 2:
             *steady, changing = map(common.where, regimes)
             # The windows of a change differ one after another, which is no drift either.
             parts = [*((each, blocks_of(each)) for each in steady), (changing, np.arange(len(changing.times)) % BLOCKS)]
@@ -160,7 +197,9 @@ class MachineFit:
         is_usual = abs(excess).max(1) <= 1
         usual = points.where(is_usual)
         mean = np.average(usual.features, 0, usual.weights)
-        floor = np.nan_to_num(np.average((usual.features - mean) ** 2, 0, usual.weights)) + self._floor(FLOOR)
+        floor = np.nan_to_num(
+            np.average((self._left_over(usual).features - mean) ** 2, 0, usual.weights)
+        ) + self._floor(FLOOR)
         is_changing = np.hsplit(excess[windows], 2)[1].max(1) > 0.2
         parts = (windows[~is_changing], windows[is_changing])
         states = [self._fit(points.where(part), blocks[part], floor) for part in parts if len(part)]
@@ -174,7 +213,9 @@ class MachineFit:
         points = points.where(_outside(points, faults, rows * period))
         if points.weights.sum() < cycle.rows / 2:
             return None
-        once, _ = recurrences(points, stretches_of(points, excess_of(points, floor, LONG_REACH), rows, 0))
+        once, _ = recurrences(
+            points, stretches_of(points, excess_of(self._left_over(points), floor, LONG_REACH), rows, 0)
+        )
         stops = [self._finding(points, [stretch], rows * period / 2) for stretch in once]
         stops = [stop._replace(start=stop.start - rows * period / 2, is_left_out=True) for stop in stops]
         self.findings += stops
@@ -255,7 +296,7 @@ def _with_usual_quantities(points: Points) -> Points:
 
 
 def _scales(points: Points) -> tuple[Array, Array]:
-    """Return the variance that a quantity's readings give each feature, and the floor for one that never changed."""
+    """Return the variance that a quantity's readings give each feature, and the floor for one that seldom changes."""
     features = np.nan_to_num(points.features)
     bulk = features.clip(*(weighted_quantile(features, points.weights, share) for share in (0.05, 0.95)))
 
@@ -269,4 +310,12 @@ def _scales(points: Points) -> tuple[Array, Array]:
     deviations = np.where((of_bulk := deviations_in(bulk)) > 0, of_bulk, deviations_in(features))
     levels = abs(bulk[0, : len(deviations)])
     tolerances = np.where(deviations > 0, 0, CONSTANT_TOLERANCE * np.where(levels > 1e-30, levels, 1))
-    return np.append(deviations**2, deviations), np.append(tolerances**2, tolerances)
+    floors = np.array([tolerances**2, tolerances])
+    for column, swings in enumerate(np.hsplit(features, 2)[1].T ** 2):
+        changes = swings > 1e-9 * levels[column]
+        if 0 < points.weights @ changes < MAX_HELD_SHARE * points.weights.sum():
+            small, large = 3 * np.quantile(swings[changes], [0.1, 0.9])  # a window at the edge of a step shows a third
+            is_digit = small < CONSTANT_TOLERANCE * levels[column]
+            if is_digit or np.count_nonzero(changes[1:] > changes[:-1]) >= MIN_HELD_CHANGES:
+                floors[:, column] += small**2 * is_digit, large / 12
+    return np.append(deviations**2, deviations), floors.ravel()

@@ -20,6 +20,8 @@ from fog_learning.sums.baseline.outputs import MAX_GAP_SHARE, features_of_moment
 
 MAX_MIDDLE_SHARE: Final = 0.12
 """A quantity that switches spends less of its time in the middle half between its levels. Noise spends a quarter."""
+MAX_STEADY_SHARE: Final = 0.1
+"""A window is in one state if its standard deviation is below this share of the step between the states."""
 MIN_SWITCH_SHARE: Final = 0.3
 """The least step, as a share of the level. A smaller one may be the last digit of a steady reading."""
 CYCLES_BY_IRREGULARITY: Final = ((0.2, 2), (1.0, 8))

@@ -28,9 +28,10 @@ from fog_learning.models.baseline import (
     TaughtState,
     all_states,
 )
-from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, reaches_of
-from fog_learning.sums.baseline.machine import MAX_STEADY_SHARE
+from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, reaches_of, rescaled
 from fog_learning.sums.baseline.outputs import arrays_of, features_of_moments, scores_of
+from fog_learning.sums.baseline.sampling import MAX_STEADY_SHARE
+from fog_learning.sums.baseline.steps import MIN_UNIT_FACTOR
 
 MAX_LOW_SHARE: Final = 0.2
 """Most quantities of a resting machine are within this share of the way from its low state to its high one."""
@@ -103,9 +104,10 @@ MIN_MODE_SHARE: Final = 0.25
 MIN_UNASKED_WINDOWS: Final = 10
 """Without a verdict only what has lasted is learned. One state for a few erratic windows would hide most faults."""
 SHIFT_SLACK: Final = 0.1
-"""A new state may return so much nearer to the known one, or further from it."""
+"""A new state may return so much nearer to the known one, or further from it, but by no more of its own level."""
 NOISE_SLACK: Final = (3.0, 0.4)
 """Noisier readings let the level and the spread of a window vary more, which a few windows do not show."""
+MAX_EDGE_SCORE: Final = 4.0
 MAX_WIDENING: Final = 1e12
 SHARES: Final = np.linspace(0, 1, 11)
 
@@ -131,15 +133,51 @@ def taught_states(
     states, long_states = all_states(base, taught)
     if rough := _rough_state(base, short[scores_of(states, short) > threshold], rows):
         return _within_bounds([*taught, TaughtState((key,), rough)], is_safe) if is_asked else taught
+    earlier, known = base, taught
+    if is_asked and (converted := _in_new_units(base, short[scores_of(states, short) > threshold])):
+        new = [*converted.states, step_state(base.states[0], converted.states[0], threshold)]
+        if is_safe(guess := [*taught, *(TaughtState((key,), state) for state in new)]):
+            base, taught, states = converted, guess, [*states, *new]
+            short = short[(scores_of(converted.states, short) < 1).argmax() :]
     cover = _Cover(base, states, short, threshold, lambda guess: is_safe([*taught, TaughtState((), guess)]), is_asked)
     result = [*taught, *(TaughtState((key,), each) for each in cover.new)]
     ends = [*long[~np.isnan(long).all(1)], *cover.long_windows]
+    if earlier.long and base.long and taught is not known:
+        ends += [arrays_of(earlier.long)[0], arrays_of(base.long)[0]]
     if base.long and ends and scores_of(long_states, np.array(ends)).max() > threshold / (MARGIN if cover.new else 1):
-        if not cover.new and _is_steady(base, short):  # a stop, with which the long window will go on filling
+        if (
+            taught is known and not cover.new and _is_steady(base, short)
+        ):  # a stop, with which the long window will go on filling
             ends.append(np.median(short, 0))
         paths = np.vstack([_mixtures(arrays_of(base.long)[0], end, SHARES) for end in ends])
         result.append(TaughtState((key,), _widened(base.long, paths, threshold, 1.0), is_long=True))
     return _within_bounds(result, is_safe if is_safe(result) else lambda _: True)
+
+
+def _in_new_units(base: Baseline, unusual: Array) -> Baseline | None:
+    """Return the baseline with a few quantities multiplied, if that explains most of these windows."""
+    count, unusual = unusual.shape[1] // 2, unusual[len(unusual) // 2 :]  # the first ones have the step in them
+    offsets = [np.nan_to_num(unusual - arrays_of(state)[0]) / reaches_of(state) for state in base.states]
+    nearest = np.log1p(np.square(offsets)).sum(2).argmin(0)
+    for number in np.unique(nearest):
+        mean, whitening = (each[:count] for each in arrays_of(base.states[number]))
+        typical = np.median(unusual[nearest == number, :count], 0)
+        is_scaled = (
+            (abs(mean) > reaches_of(base.states[number])[:count]) & (typical * mean > 0) & whitening.any(0)[:count]
+        )
+        ratios = np.divide(typical, mean, np.ones(count), where=is_scaled)
+        is_scaled = abs(np.log(ratios)) > np.log(MIN_UNIT_FACTOR)
+        if 0 < is_scaled.sum() <= max(1, count // 2):
+            # The other quantities say where these should be, as at another load.
+            others = (np.nan_to_num(typical - mean) * ~is_scaled) @ whitening
+            shares = 1 - np.linalg.lstsq((mean[:, None] * whitening)[is_scaled].T, others, rcond=None)[0]
+            gains = np.ones(count)
+            gains[is_scaled] = ratios[is_scaled] / shares.clip(0.1, 10)
+            factors = np.append(gains, np.sqrt(gains))
+            states = tuple(rescaled(state, factors) for state in base.states)
+            if np.median(scores_of(states, unusual)) < 1 / MARGIN:
+                return replace(base, states=states, long=base.long and rescaled(base.long, factors))
+    return None
 
 
 def _rough_state(base: Baseline, unusual: Array, rows: int) -> Gaussian | None:
@@ -199,7 +237,11 @@ class _Cover:
             if len(rest := self._uncovered()) and len(mode := _mode(base, rest)) >= least:
                 self._add(base.states[0], covering(base.states, mode, threshold))
         if is_asked and len(rest := self._uncovered()):
-            self.new.append(covering(base.states, rest, threshold))
+            # One state for the edge of a level and for the step to it would have all levels on the way.
+            is_edge = self._ratios(rest) < MAX_EDGE_SCORE
+            self.new += [
+                covering(base.states, part, threshold) for part in (rest[is_edge], rest[~is_edge]) if len(part)
+            ]
 
     def _ratios(self, features: Array) -> Array:
         return scores_of(self._states + self.new, features) / self._threshold
@@ -211,8 +253,8 @@ class _Cover:
     def _add(self, known: Gaussian, state: Gaussian) -> None:
         """Add a state, and one for the windows of a step to it."""
         self.new.append(state)
-        steps = _mixtures(arrays_of(known)[0], arrays_of(state)[0], SHARES[1:-1])
-        if self._ratios(steps).max() > 1 and self._may_guess(step := _widened(state, steps, self._threshold, 1.0)):
+        is_needed = self._ratios(_mixtures(arrays_of(known)[0], arrays_of(state)[0], SHARES[1:-1])).max() > 1
+        if is_needed and self._may_guess(step := step_state(known, state, self._threshold)):
             self.new.append(step)
 
     def _add_cycle(self) -> None:
@@ -227,6 +269,11 @@ class _Cover:
             self.long_windows.append(arrays_of(change.applied(base.long))[0])
             if self._may_guess(ramps := _changed(base.states[2], change)):
                 self._add(base.states[2], ramps)
+
+
+def step_state(known: Gaussian, state: Gaussian, threshold: float) -> Gaussian:
+    """Return a state for the windows that have a step between these two in them."""
+    return _widened(state, _mixtures(arrays_of(known)[0], arrays_of(state)[0], SHARES[1:-1]), threshold, 1.0)
 
 
 def covering(states: Sequence[Gaussian], features: Array, threshold: float = 1.0) -> Gaussian:
@@ -269,14 +316,19 @@ def _widened(
     known_mean, whitening = arrays_of(known)
     features = np.where(np.isnan(features), known_mean, features)
     mean = features.mean(0)
-    points, shift = (features - mean) @ whitening, SHIFT_SLACK * (mean - known_mean) @ whitening
-    spread = points.T @ points / len(points) + SHRINKAGE * (whitening.T * features.var(0)) @ whitening
+    points, is_watched = (features - mean) @ whitening, whitening.any(0)
+    # Shifts and variances are those of what the conditions leave over.
+    watched = whitening * is_watched[:, None]
+    units = reaches_of(known) * is_watched
+    to_features = np.linalg.pinv(units[:, None] * watched) * units
+    shift = SHIFT_SLACK * ((mean - known_mean) @ whitening @ to_features).clip(-abs(mean), abs(mean)) @ watched
+    spread = points.T @ points / len(points) + SHRINKAGE * (watched.T * (points @ to_features).var(0)) @ watched
     variances, axes = np.linalg.eigh(spread)
     factors = np.append(0, np.geomspace(1, 1e6, 61))
     scores = np.square(points @ axes) @ (1 / (1 + np.outer(variances.clip(0), factors)))
     factor = factors[np.count_nonzero(np.quantile(scores[:, :-1], quantile, 0) > threshold / MARGIN)]
-    variances, axes = np.linalg.eigh(factor * spread + np.outer(shift, shift) + (whitening.T * slack) @ whitening)
-    whitening = whitening @ (axes / np.sqrt(1 + variances.clip(0, MAX_WIDENING))) @ axes.T
+    variances, axes = np.linalg.eigh(factor * spread + np.outer(shift, shift) + (watched.T * slack) @ watched)
+    whitening = whitening @ (axes / np.sqrt(1 + variances.clip(0, MAX_WIDENING))) @ axes.T * is_watched
     return Gaussian(mean.tobytes(), whitening.tobytes(), len(features), known.threshold)
 
 
@@ -316,5 +368,5 @@ def _merged(first: Gaussian, second: Gaussian) -> Gaussian:
     variances, axes = np.linalg.eigh(conversion.T @ conversion)
     step = (other_mean - mean) @ whitening
     variances, axes = np.linalg.eigh((axes * variances.clip(1)) @ axes.T + np.outer(step, step))
-    whitening = whitening @ (axes / np.sqrt(variances.clip(1, MAX_WIDENING))) @ axes.T
+    whitening = whitening @ (axes / np.sqrt(variances.clip(1, MAX_WIDENING))) @ axes.T * whitening.any(0)
     return replace(first, mean=((mean + other_mean) / 2).tobytes(), whitening=whitening.tobytes())

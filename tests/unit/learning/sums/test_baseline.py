@@ -81,6 +81,36 @@ def test_a_fault_in_the_recording_is_named_with_its_time_and_is_not_learned(tmp_
     finds_only(trained, faulty, 1800, within=12)
 
 
+@pytest.mark.parametrize(
+    ("cycles", "gain", "offset", "shares"),
+    [
+        (False, 100, 0, [0.6]),
+        (False, 0.001, 0, [0.95]),
+        (False, 1, 20, [0.5]),
+        (False, 1.8, 0, [0.1, 0.6]),
+        (True, 1.8, 0, [0.5]),
+        (True, 0.06, 0, [0.85]),
+    ],
+)
+def test_a_step_in_the_recording_is_named_and_leaves_its_quantity_watched(tmp_path, cycles, gain, offset, shares):
+    normal, later = (pump(cycling(rows) if cycles else rows, rows) for rows in (3600, 900))
+    for share in shares:
+        normal.loc[3600 * share :, "flow"] = normal["flow"] * gain + offset
+        later["flow"] = later["flow"] * gain + offset
+    trained = Trained(tmp_path, normal)
+    assert [text[:30] for text in trained.warnings] == ["flow steps to another level at"] * len(shares)
+    for factor in (0.5, 0.65):
+        finds_only(trained, faulty := scaled(later, 600, 900, flow=factor), 600, within=12)
+        assert trained.replay(faulty)["answers"][-1]["anomaly"]
+
+
+@pytest.mark.parametrize("digits", [2, 0], ids=["slow", "coarse"])
+def test_the_ordinary_steps_of_a_held_quantity_are_normal(tmp_path, digits):
+    rows, readings = np.arange(12_000), np.random.default_rng(1).normal(60, 1 if digits else 0.4, 16).round(digits)
+    table = pump(len(rows)).assign(oil=readings[rows // 750])
+    finds_only(Trained(tmp_path, table), scaled(table[:4000], 3750, 4000, oil=1.2), 3750, within=12)
+
+
 def test_a_clog_shows_in_the_relation_of_quantities_although_the_load_varies_far_more(tmp_path):
     load = 0.75 + 0.2 * np.sin(np.arange(3000) / 40)
     finds_only(Trained(tmp_path, pump(load)), scaled(pump(load[:900], 1), 600, 900, flow=0.85), 600, within=20)

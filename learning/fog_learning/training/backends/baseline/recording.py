@@ -167,12 +167,20 @@ class NodeMachines:
                 f"the recording has {len(found)} unusual stretches in all; "
                 "`fogctl predict MODEL RECORDING --alarms` lists those that raise an alarm"
             )
+        texts += [
+            f"{self._subject(name, step.column)} steps to another level at {self._time_text(step.time)}, as with a new "
+            "unit or set point; that was learned as normal, so if it was a fault, remove the rows from then on"
+            for name, fit in self.fits.items()
+            for step in fit.steps
+        ][:MAX_NAMED_FINDINGS]
         if self._too_short:
             texts.append(f"too few readings to learn {format_list(sorted(self._too_short))}; record for longer")
         return (Problem(text, unsealed=text) for text in texts)
 
+    def _subject(self, machine: str, column: int) -> str:
+        return printable(self._features[column], 80) + (f" of {machine}" if len(self.fits) > 1 else "")
+
     def _finding_text(self, machine: str, finding: Finding) -> str:
-        subject = printable(self._features[finding.column], 80) + (f" of {machine}" if len(self.fits) > 1 else "")
         start, end = map(self._time_text, (finding.start, finding.end))
         when = f"at {start}" if start == end else f"from {start} to {end}"
         if finding.occurrences > 1:
@@ -183,7 +191,7 @@ class NodeMachines:
             outcome = "it was left out as a glitch"
         else:
             outcome = "it was left out as a fault, so if it is normal, record until it has happened twice"
-        return f"{subject} is unusual {when}; {outcome}"
+        return f"{self._subject(machine, finding.column)} is unusual {when}; {outcome}"
 
     def _time_text(self, time: float) -> str:
         if self._time is None:
