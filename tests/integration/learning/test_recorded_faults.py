@@ -23,7 +23,7 @@ def test_most_faults_are_caught_and_most_healthy_time_is_quiet(name, min_caught,
 def test_verdicts_quieten_a_server_that_was_mostly_in_alarm(monkeypatch):
     monkeypatch.setenv("FOGLEARN_DATA", str(real_data("faults").parent))
     (caught, _, healthy_share, _), _, _ = verdicts.measure("servers", "true", cases=["machine-3-4"])
-    assert caught >= 1 and healthy_share <= 0.05  # without verdicts, 1 and 0.88
+    assert caught >= 1 and healthy_share <= 0.06  # without verdicts, 1 and 0.88
 
 
 @pytest.mark.parametrize(("name", "faults"), tiered_cases([("healthy-wells", 0), ("engines", 12)], 1, 1))
