@@ -24,7 +24,8 @@ from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
 from fog_learning.sums.baseline.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
 
-STORE_FORMAT: Final = 1
+STORE_FORMAT: Final = 2
+"""The samples of format 1 lack recent baselines."""
 MAX_UNASKED: Final = 200
 """A refit looks at so many of a learning machine's latest episodes."""
 _SCHEMA: Final = (

@@ -1,4 +1,4 @@
-"""Replays a log through the model `baseline`, with the windows, the history and the deadband of a served source."""
+"""Replays a log through the model `baseline`, with the windows, the history and the alarms of a served source."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import data_problem
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
-from foglearn.log_replay.series_replay import Outputs, SeriesReplay
+from foglearn.log_replay.series_replay import Batch, Outputs, SeriesReplay
 from foglearn.log_replay.stored_log import StoredLog, store_log
 from foglearn.long_work import long_work
 from foglearn.prediction import ServedModel
@@ -58,8 +58,8 @@ class LogReplay:
 
     def answers(self) -> Iterator[list[dict[str, Any]]]:
         """Yield the answers in batches, one series after another."""
-        for replay, times, outputs in self._batches:
-            yield replay.answers(times, outputs)
+        for replay, batch in self._batches:
+            yield replay.answers(batch)
 
     def report(self) -> dict[str, Any]:
         """Replay what is left, and return the counts, alarms, faults and notes."""
@@ -69,7 +69,7 @@ class LogReplay:
 
     def _replay(
         self, files: Sequence[Path], format: TableFormat, draw: Path | None
-    ) -> Iterator[tuple[SeriesReplay, Array, Outputs]]:
+    ) -> Iterator[tuple[SeriesReplay, Batch]]:
         signature = self._signature
         with Shelf(MAX_HELD_BYTES) as shelf:
             log = store_log(files, signature, format, shelf)
@@ -80,9 +80,9 @@ class LogReplay:
                     name = pack_texts([replay.machine.name])
                     row_bytes = 8 * len(signature.features) * (log.windowing.length + 2) + len(name)
                     size = max(1, min(self._model.request_bytes, MAX_BATCH_BYTES) // row_bytes)
-                    for times, outputs in replay.batches(partial(self._ask, name), size):
+                    for batch in replay.batches(partial(self._ask, name), size):
                         report(min(total, done + replay.windows * log.windowing.step), total)
-                        yield replay, times, outputs
+                        yield replay, batch
                     done += replay.series.rows
             windows = sum(each.windows for each in replays)
             if problems and not windows:

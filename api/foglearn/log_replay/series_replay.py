@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from math import isfinite
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from fog_agent.worker.alarms.causes import TypicalCauses
 from fog_agent.worker.alarms.episodes import Episodes, Finding, LiveEpisode
-from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
-from fog_common.wire.data.baselines import CAUSE_COLUMNS_OUTPUT, CAUSE_VALUES_OUTPUT, LearnedMachine
-from fog_common.wire.serving.alarms import MIN_JOIN_S, MachineId
+from fog_agent.worker.events.changes import ChangeFilter
+from fog_agent.worker.events.messages import Answer
+from fog_common.wire.data.anomalies import SCORE_OUTPUT
+from fog_common.wire.data.baselines import CAUSE_COLUMNS_OUTPUT, CAUSE_VALUES_OUTPUT, VIEWS_OUTPUT, LearnedMachine
+from fog_common.wire.serving.alarms import MIN_JOIN_S, WATCH_HOLD_S, MachineId
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.data.series.timeline import HOUR_S, format_time
-from fog_learning.serving.inference.baseline_answers import CLEAR_RATIO, MIN_CAUSE_SHARE, baseline_answers
+from fog_learning.serving.inference.baseline_answers import MIN_CAUSE_SHARE, baseline_answers
+from fog_learning.serving.inference.judged_answers import judge_answer, trend_text, views_of_scores
+from fog_learning.sums.baseline.changes.machine import MachineChanges, Status
 from fog_learning.sums.baseline.outputs import LongWindow
 from foglearn.log_replay.stored_log import StoredLog, StoredSeries
 
@@ -46,6 +49,33 @@ class _Alarm:
     causes: TypicalCauses = field(default_factory=TypicalCauses)
 
 
+class Batch(NamedTuple):
+    """Judged windows. `numbers` has each one's place in `statuses`."""
+
+    times: Array
+    outputs: Outputs
+    views: Array
+    ratios: Array
+    statuses: Sequence[Status]
+    numbers: Array
+
+
+class _Hold:
+    """A node's hold time. Its clock counts only the answers that it gets, so those that change nothing can be skipped."""
+
+    def __init__(self) -> None:
+        self.is_changing = self._is_held = False
+        self._filter, self._time = ChangeFilter(WATCH_HOLD_S), 0.0
+
+    def follow(self, is_bad: bool, step_s: float) -> bool:
+        if self.is_changing or is_bad != self._is_held:
+            self._time += step_s
+            if self._filter.event(Answer("", self._time, self._time, 0, {"anomaly": is_bad})):
+                self._is_held = is_bad
+            self.is_changing = not self._filter.shortest_change_s
+        return self._is_held
+
+
 class SeriesReplay:
     """All that passes from one part of a series to the next is in this class.
 
@@ -56,13 +86,14 @@ class SeriesReplay:
     def __init__(
         self, log: StoredLog, series: StoredSeries, signature: Signature, machine: LearnedMachine, is_needed: Array
     ) -> None:
-        assert signature.windows
+        assert signature.windows and signature.baselines
         self.log, self.series, self.machine, self.is_needed = log, series, machine, is_needed
         self.has_timestamps = log.time is not None and log.time.kind == "time"
         self._signature, self._windowing = signature, signature.windows
         # What a node remembers of its machine.
         self._long_window = LongWindow(machine.long_rows, signature.windows, len(is_needed))
-        self._is_in_deadband = False
+        self._changes, self._hold = MachineChanges(), _Hold()
+        self._changes.use(machine, signature.windows, signature.baselines.conditions)
         self._episodes = Episodes("log", MachineId("log"))
         self._last_answer: tuple[float, float, int] | None = None
         """Its time in the log, its steady time and its run."""
@@ -75,9 +106,12 @@ class SeriesReplay:
         self._turned_back: set[int] = set()
         """The rows at which the clock has gone back by an hour."""
         self._alarms: dict[str, _Alarm] = {}
+        self._beginnings: list[int] = []
+        """The rows at which an alarm has begun or recurred."""
+        self._was_anomaly = False
 
-    def batches(self, ask: Callable[[Array, Array], Outputs], size: int) -> Iterator[tuple[Array, Outputs]]:
-        """Yield the times and the outputs of up to `size` windows at once. `ask` takes windows and their histories."""
+    def batches(self, ask: Callable[[Array, Array], Outputs], size: int) -> Iterator[Batch]:
+        """Yield up to `size` windows at once. `ask` takes windows and their histories."""
         length, step, tail = self._windowing.length, self._windowing.step, None
         for found, is_fault in self.log.parts(self.series):
             found.rows[:] = self.done_rows + np.arange(len(found.rows))
@@ -95,21 +129,20 @@ class SeriesReplay:
                 last_rows = rows.take(batch := ends[start : start + size])
                 windows = rows.windows(batch, length)
                 outputs = ask(windows, self._long_window.add_all(last_rows.times, windows))
-                self._follow(last_rows, outputs)
-                yield last_rows.times, outputs
+                yield self._follow(last_rows, outputs)
             # The latest window stays, since the next ones count their steps from it.
             latest_end = all_ends[all_ends >= len(rows.rows) - step].min(initial=len(rows.rows))
             tail = rows.take(np.arange(max(0, latest_end - length + 1), len(rows.rows)))
             self.done_rows += len(found.rows)
 
-    def answers(self, times: Array, outputs: Outputs) -> list[dict[str, Any]]:
+    def answers(self, batch: Batch) -> list[dict[str, Any]]:
         return [
             {
                 "row": f"{self.series.group} {text}".lstrip(),
                 "answer": "anomaly" if each["anomaly"] else "normal",
                 **each,
             }
-            for text, each in zip(self._time_texts(times), self._fields(outputs, slice(None)), strict=True)
+            for text, each in zip(self._time_texts(batch.times), self._fields(batch, slice(None)), strict=True)
         ]
 
     def alarms(self) -> Iterator[dict[str, Any]]:
@@ -119,6 +152,8 @@ class SeriesReplay:
                 alarm.span.first - self._windowing.length
             )
             yield self._describe(alarm.span) | {
+                "kind": alarm.live.episode.kind,
+                "trend": alarm.live.episode.reason,
                 "peak": alarm.peak,
                 "causes": alarm.causes.choose(),
                 "occurrences": alarm.live.episode.count,
@@ -126,62 +161,87 @@ class SeriesReplay:
             }
 
     def faults(self) -> Iterator[dict[str, Any]]:
-        """A fault is caught if an anomaly begins while a window holds it. One that stood before catches nothing."""
-        beginnings, _ = _edges(self.anomalous)
+        """A fault is caught if an alarm begins while a window holds it. One that stood before catches nothing."""
+        beginnings = np.array(self._beginnings)
         for span in self.marked:
             before, by_its_end = beginnings.searchsorted([span.first, span.last + self._windowing.length + 1])
             yield self._describe(span) | {"caught": bool(by_its_end > before)}
 
-    def _follow(self, ends: GroupRows, outputs: Outputs) -> None:
-        """Apply the deadband to `outputs`, and keep what the report and the drawing need of them."""
-        scores, is_above = outputs[SCORE_OUTPUT], outputs[ANOMALY_OUTPUT]
-        is_decisive = np.append(True, is_above | (scores < CLEAR_RATIO))
-        states = np.append(self._is_in_deadband, is_above)[np.flatnonzero(is_decisive)[is_decisive.cumsum() - 1]]
-        is_anomaly = outputs[ANOMALY_OUTPUT] = states[1:]
-        _add_spans(self.anomalous, is_anomaly, ends, self._is_in_deadband)
-        self._is_in_deadband = bool(states[-1])
-        self.windows, self.anomalies = self.windows + len(scores), self.anomalies + int(is_anomaly.sum())
-        self.ratios.append(thinned(ends.times, scores, self.series.rows // self._windowing.step))
-        self._join(ends, outputs, np.flatnonzero(states[:-1] | is_anomaly))
+    def _follow(self, ends: GroupRows, outputs: Outputs) -> Batch:
+        """Judge the windows as a node does, and keep what the report and the drawing need of them."""
+        views = outputs[VIEWS_OUTPUT] if VIEWS_OUTPUT in outputs else views_of_scores(outputs[SCORE_OUTPUT])
+        columns = outputs[CAUSE_COLUMNS_OUTPUT].clip(0, len(self.is_needed) - 1)
+        names = np.array(self._signature.features, object)
+        statuses, ratios = zip(*self._changes.follow(ends.times, views, names[columns[:, 0]].tolist()), strict=True)
+        numbers = np.repeat(np.arange(len(ratios)), [*map(len, ratios)])
+        batch = Batch(ends.times, outputs, views, np.concatenate(ratios), statuses, numbers)
+        is_anomaly = np.array([each.alarms > 0 for each in statuses])[numbers]
+        _add_spans(self.anomalous, is_anomaly, ends, self._was_anomaly)
+        self._was_anomaly = bool(is_anomaly[-1])
+        self.windows, self.anomalies = self.windows + len(views), self.anomalies + int(is_anomaly.sum())
+        self.ratios.append(thinned(ends.times, batch.ratios, self.series.rows // self._windowing.step))
+        self.blame.update(names[columns[is_anomaly, 0]])
+        is_slight = outputs[CAUSE_VALUES_OUTPUT][:, :, :2].sum(-1) < MIN_CAUSE_SHARE
+        self._join(ends, batch, is_anomaly, names[np.where(is_slight, columns[:, :1], columns)])
+        return batch
 
-    def _join(self, ends: GroupRows, outputs: Outputs, index: Array) -> None:
-        """Give the anomalies, and the answer after each, to the episodes of a node that has no hold time."""
+    def _join(self, ends: GroupRows, batch: Batch, is_anomaly: Array, blamed: Array) -> None:
+        """Give the answers to the episodes of a node with the hold time of `fogctl watch`."""
         times, span_s = ends.times, max(self.machine.long_rows, self._windowing.length) * (self._windowing.period or 1)
         if not self.has_timestamps:  # then only the model's own span joins recurrences
             times, span_s = times * MIN_JOIN_S / span_s, MIN_JOIN_S
         last_time, last_at, last_run = self._last_answer or (times[0], 1.0, 0)
-        steady = np.append(last_at, abs(np.diff(times, prepend=last_time))).cumsum()
+        steps = abs(np.diff(times, prepend=last_time))
+        steady, is_after_gap = last_at + steps.cumsum(), np.diff(ends.runs, prepend=last_run) != 0
         self._last_answer = times[-1], steady[-1], ends.runs[-1]
-        columns = outputs[CAUSE_COLUMNS_OUTPUT][index].clip(0, len(self.is_needed) - 1)
-        is_slight = outputs[CAUSE_VALUES_OUTPUT][index, :, :2].sum(-1) < MIN_CAUSE_SHARE
-        blamed = np.array(self._signature.features, object)[np.where(is_slight, columns[:, :1], columns)]
-        is_after_gap = np.diff(ends.runs, prepend=last_run) != 0
-        arrays = (outputs[ANOMALY_OUTPUT], outputs[SCORE_OUTPUT], is_after_gap, ends.rows, ends.times)
-        answers = zip(index.tolist(), blamed.tolist(), *(each[index].tolist() for each in arrays), strict=True)
-        self.blame.update(blamed[:, 0])
-        alarm = None
-        for place, names, is_bad, score, follows_gap, row, time in answers:
-            if follows_gap:
-                self._episodes.interrupt(steady[place])
+        anomalies, place, alarm, earlier = np.append(np.flatnonzero(is_anomaly), len(times)), -1, None, None
+        while (place := place + 1) < len(times):
+            if not (is_anomaly[place] or self._episodes.unended() or self._hold.is_changing):
+                place = int(anomalies[anomalies.searchsorted(place)])
+            if place == len(times):
+                break
+            status, at, ratio = batch.statuses[batch.numbers[place]], steady[place].item(), batch.ratios[place].item()
+            if is_after_gap[place]:
+                self._episodes.interrupt(at - steps[place])
+            is_held = self._hold.follow(bool(status.sudden), steps[place].item())
             # Most answers of a long alarm only prolong it.
-            if not (is_bad and alarm and alarm.live.is_no_news(score, names) and alarm.causes.skips()):
-                (answer,) = self._fields(outputs, slice(place, place + 1))
-                ratio, at, causes = answer["ratio"], steady[place + 1].item(), answer["causes"]
-                finding = Finding(is_bad, ratio, tuple(cause["quantity"] for cause in causes))
-                growth = self._episodes.on_answer(
-                    at, "anomaly", finding, finding if is_bad else None, not is_bad, span_s
-                )
-                if growth is None:
-                    self._episodes.drop_over(at)
-                    continue
-                alarm = self._alarms.setdefault(
-                    growth.live.episode.key, _Alarm(growth.live, Span(row, row, time, time))
-                )
-                alarm.causes.add(ratio, causes, growth.is_peak)
-            alarm.span.last, alarm.span.end, alarm.peak = row, time, max(alarm.peak, score if isfinite(score) else 0.0)
+            is_as_before = status is earlier and is_held == bool(status.sudden)
+            if not (is_as_before and alarm and alarm.live.is_no_news(ratio, blamed[place]) and alarm.causes.skips()):
+                alarm, earlier = self._take(at, batch, place, is_held, span_s + WATCH_HOLD_S, ends), status
+            for each in self._episodes.unended() if is_anomaly[place] else ():
+                span = self._alarms[each.episode.key].span
+                span.last, span.end = int(ends.rows[place]), float(ends.times[place])
+            if alarm:
+                alarm.peak = max(alarm.peak, ratio)
 
-    def _fields(self, outputs: Outputs, index: slice) -> Iterator[dict[str, Any]]:
-        return baseline_answers(self._signature, {name: each[index].tobytes() for name, each in outputs.items()})
+    def _take(
+        self, at: float, batch: Batch, place: int, is_held: bool, span_s: float, ends: GroupRows
+    ) -> _Alarm | None:
+        """Give one answer to the episodes, and return the alarm that has grown by it."""
+        status, (answer,) = batch.statuses[batch.numbers[place]], self._fields(batch, slice(place, place + 1))
+        row, time, causes = int(ends.rows[place]), float(ends.times[place]), answer["causes"]
+        finding = Finding(
+            bool(status.sudden), answer["ratio"], tuple(each["quantity"] for each in causes), status.sudden
+        )
+        trend = trend_text(causes, status.doubled_in * self.has_timestamps) if status.slow else ""
+        growth = self._episodes.on_status(at, status, finding, trend, span_s)
+        alarming = finding if is_held and finding.is_bad else None
+        growth = self._episodes.on_answer(at, "anomaly", finding, alarming, not is_held, span_s) or growth
+        self._episodes.drop_over(at)
+        for live in self._episodes.unended():
+            self._alarms.setdefault(live.episode.key, _Alarm(live, Span(row, row, time, time)))
+        if growth is None:
+            return None
+        self._beginnings += [row] * growth.has_begun
+        (alarm := self._alarms[growth.live.episode.key]).causes.add(finding.ratio, causes, growth.is_peak)
+        return alarm
+
+    def _fields(self, batch: Batch, index: slice) -> Iterator[dict[str, Any]]:
+        outputs = {name: each[index].tobytes() for name, each in batch.outputs.items()}
+        judged = zip(batch.numbers[index].tolist(), batch.ratios[index].tolist(), batch.views[index], strict=True)
+        for fields, (number, ratio, views) in zip(baseline_answers(self._signature, outputs), judged, strict=True):
+            judge_answer(fields, self._signature, batch.statuses[number], ratio, views)
+            yield fields
 
     def _time_texts(self, times: Array) -> list[str]:
         if self.log.time is None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.alarms import DEFAULT_LEARNING_S, WatchList, WatchStatus
 from fog_common.wire.api.requests import StartWatch
+from fog_common.wire.serving.alarms import WATCH_HOLD_S
 from fog_common.wire.text import format_list
 from fog_coordinator.alarms.watch_table import SourceWatch
 from fog_coordinator.api.automatic_jobs import live_job_named
@@ -24,7 +25,6 @@ from fog_coordinator.watching.first_model import source_traits
 from fog_coordinator.watching.status import watch_status
 from fog_learning.job.sections import Nodes, NodeSelector
 
-DEFAULT_HOLD_S: Final = 2.0
 MAX_WATCHES: Final = 200
 
 
@@ -58,7 +58,7 @@ def start_watch(core: Core, now: float, user: str, request: StartWatch) -> Watch
         raise Refused(f"job {job.id} has the name {watch.model}; wait for its end, or choose another with --name")
     is_continuous = all(each.gives == "readings" or each.is_video for each in source_traits(core, watch))
     if is_continuous and watch.serving["method"].get("hold_s") is None:  # a camera that finds parts ignores it
-        watch.serving["method"]["hold_s"] = DEFAULT_HOLD_S
+        watch.serving["method"]["hold_s"] = WATCH_HOLD_S
     table.forget_periods(watch.model)
     table.save(watch)
     step_watch(core, now, watch)

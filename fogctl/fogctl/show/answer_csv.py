@@ -65,7 +65,12 @@ def alarm_columns(alarms: Sequence[Answer]) -> Columns:
         key: [_cell(alarm[key]) for alarm in alarms] for key in ("machine", "start", "end", "duration_s", "peak")
     }
     columns |= {key: [as_written(alarm[key]) for alarm in alarms] for key in ("start", "end")}
-    return {**columns, "cause": [_as_text(causes_text(alarm["causes"])) for alarm in alarms]}
+    return {**columns, "cause": [_as_text(alarm_cause(alarm)) for alarm in alarms]}
+
+
+def alarm_cause(alarm: Answer) -> str:
+    text = causes_text(alarm["causes"])
+    return f"slow change: {text}; {printable(alarm['trend'])}" if alarm["kind"] == "slow" else text
 
 
 def as_written(time: str) -> str:

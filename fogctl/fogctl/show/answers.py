@@ -26,6 +26,7 @@ from fog_common.wire.text import duration_words, format_count, format_list, prin
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fogctl.show.answer_csv import (
     BOX_COLUMNS,
+    alarm_cause,
     alarm_columns,
     answer_columns,
     as_written,
@@ -50,7 +51,7 @@ def alarm_lines(predictions: dict[str, Any]) -> list[str]:
     alarms, faults = predictions["alarms"], predictions["faults"]
     lines = ["", {0: "No alarm.", 1: "1 alarm:"}.get(len(alarms), f"{len(alarms)} alarms:")]
     if alarms:
-        cells = [(_start(each), _length(each), _peak(each["peak"]), causes_text(each["causes"])) for each in alarms]
+        cells = [(_start(each), _length(each), _peak(each["peak"]), alarm_cause(each)) for each in alarms]
         lines += format_full_table(("start", "length", "peak", "cause"), cells)
     if faults is not None:
         missed = [_start(fault) for fault in faults if not fault["caught"]]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import isfinite, prod
 from typing import Annotated, Final, TypeVar
+from zlib import crc32
 
 import msgspec
 from msgspec import Meta, Struct
@@ -18,6 +19,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.data.baselines import (
     MAX_LEARNED_MACHINES,
+    MAX_LONG_ROWS,
     Baselines,
     Columns,
     LearnedMachine,
@@ -39,6 +41,7 @@ BASELINES_TENSOR: Final = "baselines"
 MAX_STATES: Final = 6
 MAX_TAUGHT_STATES, MAX_TAUGHT_LONG_STATES = 12, 4
 THRESHOLD_SCORE: Final = 1.0
+DAY_S: Final = 86_400
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
 
@@ -93,6 +96,11 @@ class Coverage(Struct, frozen=True):
     alarms: Amount = 0.0
     score_sum: Amount = 0.0
 
+    def day_rows(self, machines: float = 1.0) -> int:
+        """Without timestamps, each machine's whole recording counts as a day."""
+        rows = self.rows / max(1.0, machines)
+        return round(min(max(rows / 7, DAY_S * self.rows / self.seconds) if self.seconds else rows, MAX_LONG_ROWS))
+
 
 class MachineBaseline(Struct, frozen=True):
     name: MachineName
@@ -134,6 +142,7 @@ class FleetBaselines(Struct, frozen=True):
         return all_states(self.baseline_of(machine), machine.taught)
 
     def for_signature(self) -> Baselines:
+        fleet_day_rows = self.coverage.day_rows(self.machine_count)
         machines = (
             LearnedMachine(
                 each.name,
@@ -144,10 +153,12 @@ class FleetBaselines(Struct, frozen=True):
                 each.teaching.count,
                 each.teaching.finished_period,
                 each.teaching.lasting,
+                each.coverage.day_rows() or fleet_day_rows,
+                crc32(b"".join(state.mean for state in all_states(self.baseline_of(each), each.taught)[0])),
             )
             for each in self.machines
         )
-        return Baselines(tuple(machines), self.fleet.long_rows, self.optional, self.conditions)
+        return Baselines(tuple(machines), self.fleet.long_rows, self.optional, self.conditions, fleet_day_rows)
 
 
 class _Header(Struct):

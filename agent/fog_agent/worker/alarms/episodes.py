@@ -1,8 +1,9 @@
 """Joins the bad answers of one machine into episodes. A live node and the replay of a log both decide here.
 
 An episode is `ongoing`, `interrupted` while nothing is seen of its machine, or `ended`. Only `LiveEpisode.move` changes
-one, along `TRANSITIONS`. A machine has at most one episode of each kind that has not ended. An ended one recurs if the
-same cause returns soon, unless a verdict has closed it or the model has learned it. All times are steady times.
+one, along `TRANSITIONS`. An ended one recurs if the same cause returns soon, unless a verdict has closed it or the model
+has learned it. An episode with a `change` only stands, for as long as `MachineChanges` says. Besides those, a machine has
+at most one of each kind that has not ended. All times are steady times.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from fog_common.wire.data.baselines import LearnedMachine
 from fog_common.wire.serving.alarms import Episode, EpisodeKind, MachineId, have_same_cause, join_s, merged_causes
 from fog_common.wire.serving.verdicts import GivenVerdict
+from fog_learning.sums.baseline.changes.machine import Status
 
 Phase = Literal["ongoing", "interrupted", "ended"]
 Event = Literal["confirm", "interrupt", "end", "recur"]
@@ -29,7 +31,7 @@ TRANSITIONS: Final[dict[tuple[Phase, Event], Phase]] = {
     ("interrupted", "end"): "ended",
     ("ended", "recur"): "ongoing",
 }
-FROM_MODEL: Final[tuple[EpisodeKind, ...]] = ("anomaly", "class")
+FROM_MODEL: Final[tuple[EpisodeKind, ...]] = ("anomaly", "slow", "class")
 
 MUCH_LOWER: Final = 4.0
 """What stays so far below the mean score of a closed alarm is another one, such as the machine's state after a repair."""
@@ -45,6 +47,8 @@ class Finding(NamedTuple):
     is_bad: bool
     ratio: float | None = None
     causes: tuple[str, ...] = ()
+    change: int = 0
+    """The id of the sudden change."""
 
 
 class Origin(NamedTuple):
@@ -70,6 +74,8 @@ class LiveEpisode(Struct):
     score_sum: float = 0.0
     score_count: int = 0
     alike_at: float = 0.0
+    sudden: int = 0
+    """The id of the change that its latest anomaly has belonged to."""
 
     def move(self, event: Event, **fields: Any) -> None:
         self.phase = TRANSITIONS[self.phase, event]
@@ -121,20 +127,44 @@ class Episodes:
         self._version, self._origin = 0, Origin()
 
     def ongoing(self, kind: EpisodeKind) -> LiveEpisode | None:
-        """Return the episode of this kind that has not ended."""
-        return next((live for live in self.live if live.phase != "ended" and live.episode.kind == kind), None)
+        """Return the episode of this kind that has not ended, and does not only stand."""
+        return next((live for live in self.unended() if live.episode.kind == kind and not live.episode.change), None)
 
-    def on_model(self, at: float, version: int, learned: LearnedMachine, period: str) -> bool:
-        """End what the model has learned, and return whether any of that was going on. `period` is empty outside one."""
+    def unended(self) -> list[LiveEpisode]:
+        return [live for live in self.live if live.phase != "ended"]
+
+    def on_model(self, at: float, version: int, learned: LearnedMachine, period: str) -> list[Episode]:
+        """End what the model has learned, and return those of it that were going on. `period` is empty outside one."""
         self._version, self._origin = version, Origin(period, learned.learned_count)
-        was_going_on = False
+        ended = []
         for live in self.live:
-            if live.episode.kind == "anomaly" and not live.is_outdated and self._is_learned(live, learned):
+            if live.episode.kind in ("anomaly", "slow") and not live.is_outdated and self._is_learned(live, learned):
                 live.is_outdated = True
                 if live.phase != "ended":
                     live.move("end", ended_at=at)
-                    was_going_on = True
-        return was_going_on
+                    ended.append(live.episode)
+        return ended
+
+    def on_status(self, at: float, status: Status, finding: Finding, trend: str, span_s: float) -> Growth | None:
+        """Take each answer of a `baseline` of readings, before `on_answer`. The newest change that stands grows with it."""
+        kinds: dict[int, EpisodeKind] = {status.slow: "slow"} if status.slow else {}
+        kinds |= dict.fromkeys(status.standing, "anomaly")
+        if (live := self.ongoing("anomaly")) and live.sudden in kinds:
+            live.move("confirm", change=live.sudden)
+        by_change = {live.episode.change: live for live in self.live if live.episode.change}
+        for change, live in by_change.items():
+            if live.phase != "ended" and change not in kinds:
+                live.move("end", ended_at=at)
+            elif live.phase == "interrupted":
+                live.move("confirm")
+        growth = None
+        for change, kind in kinds.items():
+            if is_new := change not in by_change:
+                by_change[change] = self._add(at, kind)
+                by_change[change].move("confirm", change=change, reason=trend * (kind == "slow"))
+            if is_new or (change == max(kinds) and not status.sudden and by_change[change].phase != "ended"):
+                growth = self._grow(at, by_change[change], is_new, finding, span_s)
+        return growth
 
     def on_answer(
         self, at: float, kind: EpisodeKind, finding: Finding, alarming: Finding | None, ends: bool, span_s: float
@@ -146,9 +176,15 @@ class Episodes:
             ends: Whether what went on before is over.
         """
         self._end_if_another(at, kind, finding)
-        if ends:
-            self.end(at, FROM_MODEL)
-        return alarming and self._grow(at, kind, alarming, span_s)
+        for live in self.unended() if ends else ():
+            if live.episode.kind in FROM_MODEL and not live.episode.change:
+                live.move("end", ended_at=max(at, live.episode.recurred_at))
+        if alarming is None:
+            return None
+        ongoing = self.ongoing(kind)
+        live = ongoing or self._begin(at, kind, alarming.causes)
+        live.sudden = finding.change or alarming.change
+        return self._grow(at, live, not ongoing, alarming, span_s)
 
     def on_outage(self, since: float, reason: str) -> None:
         outage = self.ongoing("unwatched")
@@ -187,16 +223,14 @@ class Episodes:
         elif live.phase == "interrupted":
             live.move("confirm")  # the coordinator may have taken it for ended
 
-    def _grow(self, at: float, kind: EpisodeKind, finding: Finding, span_s: float) -> Growth:
-        ongoing = self.ongoing(kind)
-        live = ongoing or self._begin(at, kind, finding.causes)
+    def _grow(self, at: float, live: LiveEpisode, has_begun: bool, finding: Finding, span_s: float) -> Growth:
         old = live.episode
         is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
         causes = merged_causes(old.causes, finding.causes, is_peak)
-        if has_changed := not ongoing or is_peak or causes != old.causes:
+        if has_changed := has_begun or is_peak or causes != old.causes:
             peak = {"peak": finding.ratio, "peak_at": at} if is_peak else {}
             live.move("confirm", causes=causes, span_s=max(old.span_s, round(span_s, 1)), **peak)
-        return Growth(live, not ongoing, is_peak, has_changed)
+        return Growth(live, has_begun, is_peak, has_changed)
 
     def _is_learned(self, live: LiveEpisode, learned: LearnedMachine) -> bool:
         key, then, now = live.episode.key, live.origin, self._origin
@@ -208,10 +242,13 @@ class Episodes:
     def _begin(self, at: float, kind: EpisodeKind, causes: tuple[str, ...]) -> LiveEpisode:
         for live in reversed(self.live):
             old = live.episode
-            is_alike = old.kind == kind and have_same_cause(old.causes, causes)
+            is_alike = old.kind == kind and not old.change and have_same_cause(old.causes, causes)
             if is_alike and live.may_recur(at) and old.key not in self.closed and not live.is_outdated:
                 live.move("recur", ended_at=None, recurred_at=at, count=old.count + 1)
                 return live
+        return self._add(at, kind)
+
+    def _add(self, at: float, kind: EpisodeKind) -> LiveEpisode:
         episode = Episode(
             key=secrets.token_hex(8),
             revision=1,

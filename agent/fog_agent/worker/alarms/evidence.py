@@ -103,6 +103,12 @@ class MachineEvidence:
         if (kept := evidence.kept) is None:
             return
         self._sample(at, evidence, observer, threshold)
+        if (
+            episode.kind == "slow"
+            and evidence.sampler
+            and (status := seen.answer.judgement and seen.answer.judgement.status)
+        ):
+            evidence.sampler.add_recent(at, status.recent.short)
         added = [evidence.causes.add(*each, growth.is_peak) for each in self._held_causes]
         self._held_causes.clear()
         if any(added):

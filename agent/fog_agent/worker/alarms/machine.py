@@ -21,6 +21,7 @@ from fog_common.wire.data.baselines import UNLEARNED, LearnedMachine, MachinePla
 from fog_common.wire.serving.alarms import (
     MAX_SPAN_S,
     SILENT_GRACE_S,
+    Episode,
     MachineId,
     MachineReport,
     MachineSettings,
@@ -28,6 +29,7 @@ from fog_common.wire.serving.alarms import (
 )
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.judged_answers import trend_text
 
 STALE_S: Final = 3600.0
 """A source may be live and give nothing, such as a folder. Its last answer says nothing after this long."""
@@ -88,18 +90,21 @@ class WatchedMachine:
         self._run_length += 1
         self.answered_at = at
         self._is_learned = not observer.signature.baselines or answer.fields.get("learned") is not False
-        self._is_partial = example.is_partial
+        self._is_partial = example.is_partial or "partial" in answer.fields
         finding = observer.finding(answer)
         self._score = None if finding is None else finding.ratio
         if self._rules.keeps_evidence and (observer.names or self._score is not None):
             point = observer.point(example, self._score, self._settings.threshold)
             self.evidence.add_point(at, observer.names, point, self._span_s)
-        if self.episodes.on_model(at, answer.version, self._learned, self._period):
+        learned = self.episodes.on_model(at, answer.version, self._learned, self._period)
+        if not all(each.change for each in learned):
             self._signal = None
             self._filter.forget()
         if finding is None:
             return
         self._hold(Observation(example, answer, finding), observer)
+        if answer.judgement:
+            self._follow_changes(at, Observation(example, answer, finding._replace(is_bad=True)), observer, learned)
         if self._signal is None:
             return
         seen, ends = self._strongest if self._signal else None, not self._signal or self._rules.judges_items
@@ -140,6 +145,22 @@ class WatchedMachine:
         keys = {live.episode.key for live in self.episodes.live}
         self.evidence.by_key = {key: each for key, each in self.evidence.by_key.items() if key in keys}
 
+    def _follow_changes(self, at: float, seen: Observation, observer: Observer, learned: list[Episode]) -> None:
+        judgement = seen.answer.judgement
+        assert judgement and judgement.status and judgement.release
+        status = judgement.status
+        if learned:
+            judgement.release([each.change for each in learned])
+        trend = (
+            printable(trend_text(seen.answer.fields["causes"], status.doubled_in), MAX_PROBLEM_CHARS)
+            if status.slow
+            else ""
+        )
+        growth = self.episodes.on_status(at, status, seen.finding, trend, self._span_s)
+        if growth and self._rules.keeps_evidence and not status.sudden:
+            self.evidence.hold(seen, observer)
+            self.evidence.add_alarm(at, growth, seen, observer, self._settings.threshold)
+
     def _hold(self, seen: Observation, observer: Observer) -> None:
         _, answer, finding = seen
         if not finding.is_bad:
@@ -159,7 +180,7 @@ class WatchedMachine:
         self.episodes.interrupt(at)
 
     def _live_state(self, at: float, now: float) -> ReportedState:
-        if any(map(self.episodes.ongoing, FROM_MODEL)):
+        if any(live.episode.kind in FROM_MODEL for live in self.episodes.unended()):
             return "alarm"
         if self._hold_s and self._filter.is_unsettled(now):
             return "unsettled"

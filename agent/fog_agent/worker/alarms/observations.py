@@ -61,7 +61,10 @@ class Observer:
         else:
             causes = [fields.get("class") or UNKNOWN_CLASS]
             is_bad = causes[0] in (*self._bad_classes, UNKNOWN_CLASS)
-        return Finding(is_bad, ratio, tuple(printable(cause, MAX_NAME_CHARS) for cause in causes[:MAX_CAUSES]))
+        names = tuple(printable(cause, MAX_NAME_CHARS) for cause in causes[:MAX_CAUSES])
+        if status := answer.judgement and answer.judgement.status:
+            return Finding(bool(status.sudden), ratio, names, status.sudden)
+        return Finding(is_bad, ratio, names)
 
     def point(self, example: Example, ratio: float | None, threshold: float) -> Point:
         """Of a window, only the rows count that the one before did not have."""

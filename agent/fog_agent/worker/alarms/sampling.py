@@ -15,9 +15,10 @@ from fog_agent.shared.lesson_store import Entry
 from fog_agent.sources.base import Example
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
+from fog_learning.models.baseline import Gaussian
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.sums.baseline.fitter import features_of
-from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput
+from fog_learning.sums.baseline.teaching.samples import AlarmSample, KeptInput, KeptStates
 from fog_learning.sums.baseline.teaching.stored_inputs import pack_inputs
 
 MAX_INPUTS: Final = 24
@@ -53,6 +54,12 @@ class EpisodeSampler:
         if signature.baselines and signature.windows:
             self._offer(sample.windows, MAX_WINDOWS, chance, at, lambda: features_of(arrays_in(example)).tobytes())
 
+    def add_recent(self, at: float, states: tuple[Gaussian, ...]) -> None:
+        """Keep the recent baseline of a slow change's latest days, and of its first for a verdict that comes late."""
+        kept = self._sample.recents
+        if states and not (kept and kept[-1].states == states):
+            self._sample.recents, self.is_saved = [*kept[:1], *kept[1:][-1:], KeptStates(at, states)], False
+
     def take(self, is_over: bool) -> tuple[Entry, AlarmSample | None]:
         """Return what is to be stored. An unchanged sample is not written again."""
         sample, was_saved, self.is_saved = self._sample, self.is_saved, True
@@ -77,6 +84,11 @@ def joined(samples: list[AlarmSample], is_covered: Callable[[float], bool]) -> A
     windows = sorted((kept for each in samples for kept in each.windows if is_covered(kept.at)), key=_priority)
     if not (inputs or windows):
         return None
+    recents = [kept for kept in samples[-1].recents if is_covered(kept.at)][-1:]
     return replace(
-        samples[-1], first_time=samples[0].first_time, inputs=inputs[-MAX_INPUTS:], windows=windows[-MAX_WINDOWS:]
+        samples[-1],
+        first_time=samples[0].first_time,
+        inputs=inputs[-MAX_INPUTS:],
+        windows=windows[-MAX_WINDOWS:],
+        recents=recents,
     )

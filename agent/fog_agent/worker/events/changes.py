@@ -1,7 +1,7 @@
 """Decides which answers become events, and knows the state that they add up to. It uses no clock.
 
-The state of an answer is its `anomaly` or its `class`. For other models it is the values. Real numbers hardly ever
-repeat, so for them the state is only whether they differ from those of the last event. A detector's state is its
+The state of an answer is its `class`, or its `anomaly` with the reason and the number of alarms. For other models it is
+the values. Real numbers hardly ever repeat, so for them the state is only whether they differ from those of the last event. A detector's state is its
 counts, which `HeldCounts` follows.
 
 A new state is an event once it leads by the hold time. Its lead grows while the answers have it, and shrinks while they
@@ -351,7 +351,7 @@ def _update_leads(series: _Series, state: Hashable, step_s: float) -> None:
 
 def _state(answer: Answer, current: Answer | None) -> Hashable:
     if (state := verdict(answer)) is not None:
-        return state
+        return (state, answer.fields.get("reason"), answer.fields.get("alarms")) if state is True else state
     if answer.fields.get("class", "") is None:
         return UNKNOWN_CLASS
     outputs = model_outputs(answer)

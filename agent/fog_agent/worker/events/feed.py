@@ -28,7 +28,7 @@ from fog_agent.shared.captured_rows import row_id
 from fog_agent.sources.base import Example, ListeningSource, SensorHealth, Source, WakeableSource, machines_of
 from fog_agent.worker.events.alarm_run import AlarmRun
 from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
-from fog_agent.worker.events.messages import object_counts
+from fog_agent.worker.events.messages import Judgement, object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.roles import SourceRoles
@@ -40,6 +40,7 @@ from fog_agent.worker.ticks import next_tick
 from fog_common.errors import ConfigError
 from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
+from fog_common.wire.data.baselines import VIEWS_OUTPUT
 from fog_common.wire.data.examples import MAX_EVENTS
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import (
@@ -54,6 +55,7 @@ from fog_common.wire.serving.sources import (
 )
 from fog_common.wire.serving.takeover import RoleState
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
@@ -178,7 +180,7 @@ class Feed:
         self._reports_alarms = reports_alarms
         self._machines = machines or KnownMachines()
         self._blind_run = BlindRun(self._traits.is_video)
-        self.sensitivity = Sensitivity()
+        self.sensitivity = Sensitivity(source_file)
         self.on_answers: Callable[[Sequence[Example], Sequence[Answer], Signature], None] | None = None
         """The feed's thread calls it with the examples of each answered request."""
         self.on_change: Callable[[], None] | None = None
@@ -297,7 +299,7 @@ class Feed:
                     log.error("a feed failed source=%s error=%s\n%s", self._name, error_type, trace)
                 self._closed.wait(TICK_S)
         with contextlib.ExitStack() as stack:
-            for part in (self._source, self._publisher):
+            for part in (self._source, self._publisher, self.sensitivity.memories):
                 if part is not None:
                     stack.callback(part.close)
 
@@ -439,7 +441,7 @@ class Feed:
                 self._failure = None
                 signature = signatures[reply.version]
                 pairs = zip(group, _answers_of(request.id, group, reply, signature, self._plan), strict=True)
-                believed = [pair for pair in pairs if self.sensitivity.judge(pair[1], signature, pair[0].spans_restart)]
+                believed = [pair for pair in pairs if self.sensitivity.apply(pair[1], signature, pair[0].spans_restart)]
                 own = [(example, answer) for example, answer in believed if not self._is_muted(answer)]
                 if self.on_answers is not None and own:
                     self.on_answers([example for example, _ in own], [answer for _, answer in own], signature)
@@ -557,6 +559,7 @@ class Feed:
         health = self._health()
         self._log_change("standing by" if self.roles.mutes_all(health) else health.state, health.problem)
         self._machines.remember(health)
+        self.sensitivity.memories.forget(self._machines.forgotten(health))
         self._idle_until = next_tick(now, REPEAT_STATUS_S)
         tried = self._update_role_states()
         by_machine = [(name, each.state) for name, each in machines_of(health).items()]
@@ -622,22 +625,36 @@ def _answers_of(
     else:
         outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
         rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
+    views = next(
+        (tensor_array(each) for each in reply.outputs if signature.baselines and each.name == VIEWS_OUTPUT), None
+    )
     return [
         _answer_of(
             request_id if len(examples) == 1 else row_id(request_id, row),
             example,
             reply.version,
             fields | warning_field,
+            None if views is None else Judgement(views[row]),
         )
         for row, (example, fields) in enumerate(zip(examples, rows, strict=True))
     ]
 
 
-def _answer_of(event_id: str, example: Example, version: int, outputs: Mapping[str, Any]) -> Answer:
+def _answer_of(
+    event_id: str, example: Example, version: int, outputs: Mapping[str, Any], judgement: Judgement | None = None
+) -> Answer:
     fields = {**example.details, **outputs, **({"warning": example.problem} if example.problem else {})}
     machine = example.details.get("machine", "")
     return Answer(
-        event_id, example.time, example.arrived_at, version, fields, bool(example.problem), machine, example.part
+        event_id,
+        example.time,
+        example.arrived_at,
+        version,
+        fields,
+        bool(example.problem),
+        machine,
+        example.part,
+        judgement,
     )
 
 

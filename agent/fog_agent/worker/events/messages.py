@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -15,11 +15,25 @@ from fog_agent.worker.timestamps import iso_time
 from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
 
+if TYPE_CHECKING:
+    from fog_learning.array_type import Array
+    from fog_learning.sums.baseline.changes.machine import Status
+
 MAX_MESSAGE_BYTES: Final = 8192
 MAX_LISTED_CLASSES: Final = 32
 """This many of a detector's classes get a sensor in Home Assistant, and are in `counts` however long that gets."""
 _MAX_WARNING_CHARS: Final = 300
 _MACHINE_IN_EVENT: Final = re.compile(rb'"source":"[\w-]+","machine":("(?:[^"\\]|\\.)*"),"version"')
+
+
+@dataclass(slots=True)
+class Judgement:
+    """What no event shows of an answer. `Sensitivity` fills in all but the `views`, which are the graph's."""
+
+    views: Array
+    status: Status | None = None
+    release: Callable[[Collection[int]], None] | None = None
+    """Ends changes of the answer's machine. Only the feed's thread may call it."""
 
 
 class Answer(NamedTuple):
@@ -40,6 +54,8 @@ class Answer(NamedTuple):
     """The machine that a placeholder in the source's filter has named."""
     part: int = 0
     """The part's number, if the camera gives one frame for each."""
+    judgement: Judgement | None = None
+    """Only a `baseline` of readings has one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

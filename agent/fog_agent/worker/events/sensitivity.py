@@ -1,15 +1,23 @@
-"""Applies each machine's threshold and silence to the answers of a source, before they become events."""
+"""Applies each machine's threshold, silence and recent baseline to the answers of a source, before they become events."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
+from pathlib import Path
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-from fog_agent.worker.events.messages import Answer
-from fog_common.wire.data.baselines import Baselines, LearnedMachine, MachinePlace
+import numpy as np
+
+from fog_agent.worker.events.machine_memories import MachineMemories
+from fog_agent.worker.events.messages import Answer, Judgement
+from fog_common.wire.data.baselines import Baselines, MachinePlace
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.serving.inference.baseline_answers import Deadband, cause_text
+from fog_learning.serving.inference.baseline_answers import cause_text
+from fog_learning.serving.inference.judged_answers import judge_answer, views_of_scores
+from fog_learning.sums.baseline.changes.machine import MachineChanges
+from fog_learning.sums.baseline.changes.slow import CLEAR_RATIO
 
 
 class SeriesSettings(NamedTuple):
@@ -33,71 +41,62 @@ SURE_RATIO: Final = 4.0
 class Sensitivity:
     """Another thread may replace `by_series` and `learned_thresholds`."""
 
-    def __init__(self) -> None:
+    def __init__(self, source_file: Path | None = None) -> None:
         self.by_series: Mapping[str, SeriesSettings] = {}
         self.learned_thresholds: Mapping[int, float] = {}
         """By version."""
-        self.handovers: Mapping[str, bytes] = {}
-        """By series, what a node that takes it over needs: its recent baseline and its standing changes."""
-        self._applied: Mapping[str, SeriesSettings] = {}
-        self._deadband = Deadband()
+        self.memories = MachineMemories(source_file)
         self.place = MachinePlace()
-        self._baselines = Baselines()
+        self._applied: WeakKeyDictionary[MachineChanges, tuple[Baselines, SeriesSettings]] = WeakKeyDictionary()
 
-    def judge(self, answer: Answer, signature: Signature, spans_restart: bool) -> bool:
-        """Change the answer's fields, and return whether it can be believed."""
-        fields = answer.fields
-        series = fields.get("series", "")
-        is_doubtful = spans_restart and series not in self._deadband.in_alarm
-        self.apply(answer, signature)
-        if is_doubtful and fields.get("anomaly") is True and (fields.get("ratio") or 0.0) < SURE_RATIO:
-            self._deadband.forget(series)
-            return False
-        return True
+    @property
+    def handovers(self) -> Mapping[str, bytes]:
+        """By series, what a node that takes it over needs: its recent baseline and its standing changes."""
+        return self.memories.handovers
 
     def mark_partial(self, answer: Answer) -> None:
         """Without its long window, an answer must not tell the site that another node's alarm is over."""
         answer.fields["partial"] = True
         if self.by_series.get(answer.fields.get("series", ""), DEFAULT_SETTINGS).is_in_alarm:
-            answer.fields["anomaly"] = True
+            answer.fields.update(anomaly=True, reason="sudden", alarms=answer.fields.get("alarms") or 1)
 
-    def apply(self, answer: Answer, signature: Signature) -> None:
-        """Change the answer's fields."""
-        if (by_series := self.by_series) is not self._applied:
-            for name in {*by_series, *self._applied}:
-                if (
-                    by_series.get(name, DEFAULT_SETTINGS).threshold
-                    != self._applied.get(name, DEFAULT_SETTINGS).threshold
-                ):
-                    self._deadband.forget(name)
-            self._applied = by_series
+    def apply(self, answer: Answer, signature: Signature, spans_restart: bool = False) -> bool:
+        """Change the answer's fields, and return whether it can be believed."""
         fields = answer.fields
-        series = fields.get("series", "")
-        settings = by_series.get(series, DEFAULT_SETTINGS)
+        settings = self.by_series.get(fields.get("series", ""), DEFAULT_SETTINGS)
         if answer.arrived_at < settings.silenced_until:
             fields.setdefault("silenced", True)
         if settings.is_learning:
             fields.setdefault("provisional", True)
         learned = 1.0 if signature.baselines else self.learned_thresholds.get(answer.version)
-        if not learned or "score" not in fields:
-            return
-        score, threshold = fields["score"], learned * settings.threshold
-        fields.update(ratio=None if score is None else score / threshold, threshold=threshold)
-        if settings.threshold != 1:
-            fields["anomaly"] = score is None or score > threshold
+        if learned and "score" in fields:
+            score, threshold = fields["score"], learned * settings.threshold
+            fields.update(ratio=None if score is None else score / threshold, threshold=threshold)
+            if settings.threshold != 1:
+                fields["anomaly"] = score is None or score > threshold
         if signature.baselines and signature.windows:
-            self._follow_version(signature.baselines)
-            self._deadband.apply(series, fields, settings.is_in_alarm)
-            fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""
+            self._judge(answer, signature, settings, SURE_RATIO if spans_restart else 1.0)
+            return not (spans_restart and not fields["anomaly"] and (fields["ratio"] or 0.0) > 1)
+        return not (spans_restart and fields.get("anomaly") is True and (fields.get("ratio") or 0.0) < SURE_RATIO)
 
-    def _follow_version(self, new: Baselines) -> None:
-        """A machine that has learned something is judged afresh, and the others stay in their deadband."""
-        old, self._baselines = self._baselines, new
-        for series in self._deadband.in_alarm if old is not new else ():
-            before, after = (each.machine(self.place.number_in(each, series)) for each in (old, new))
-            if _progress(before) != _progress(after):
-                self._deadband.forget(series)
-
-
-def _progress(machine: LearnedMachine) -> tuple[float, int, str]:
-    return machine.taught_at, machine.learned_count, machine.lasting
+    def _judge(self, answer: Answer, signature: Signature, settings: SeriesSettings, begins_above: float) -> None:
+        fields, baselines, series = answer.fields, signature.baselines, answer.fields.get("series", "")
+        assert baselines and signature.windows
+        changes = self.memories.changes_of(series, signature, settings.handover)
+        if (baselines, settings) != self._applied.get(changes):
+            self._applied[changes] = baselines, settings
+            learned = baselines.machine(self.place.number_in(baselines, series))
+            changes.use(learned, signature.windows, baselines.conditions, settings.threshold, settings.is_learning)
+            changes.release(settings.released)
+        judgement = answer.judgement or Judgement(views_of_scores(np.array([fields["score"]], float))[0])
+        leaders = [cause["quantity"] for cause in fields["causes"]] or [""]
+        ((status, ratios),) = changes.follow(
+            np.array([answer.time]),
+            judgement.views[None],
+            leaders,
+            CLEAR_RATIO if settings.is_in_alarm else begins_above,
+        )
+        judge_answer(fields, signature, status, float(ratios[0]), judgement.views)
+        judgement.status, judgement.release = status, changes.release
+        fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""
+        self.memories.save(series)

@@ -22,6 +22,11 @@ CAUSE_COLUMNS_OUTPUT: Final = "cause_columns"
 CAUSE_VALUES_OUTPUT: Final = "cause_values"
 """For each cause, three pairs of level and spread: their shares of the score, their values, and their usual values."""
 IS_LONG_OUTPUT: Final = "is_long_window"
+VIEWS_OUTPUT: Final = "views"
+"""For the short and the long window: the id of the state that it resembles, its score, and its features.
+
+A feature that the state does not watch is NaN. The id is negative if the machine only rests or changes in that state.
+"""
 
 UNLEARNED: Final = "/"
 """A name that no machine has. The empty one is that of a table's only machine."""
@@ -51,6 +56,10 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     """The key of that period, once it has learned all of it."""
     lasting: ShortStr = ""
     """The key of an episode that its period has not learned, because the machine has not come back from it."""
+    day_rows: LongRows = 0
+    """The rows of a day, or of a seventh of what it was learned from if that is more. With 0 it has no recent baseline."""
+    checksum: NonNegativeInt = 0
+    """It changes with the machine's states."""
 
 
 class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):
@@ -62,6 +71,8 @@ class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):
     """The columns that some machine lacks."""
     conditions: Columns = ()
     """The columns that raise no alarm, and by which the others are judged."""
+    day_rows: LongRows = 0
+    """Those of the fleet's baseline."""
 
     @cached_property
     def numbers(self) -> dict[str, int]:
@@ -83,7 +94,9 @@ class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):
 
     def machine(self, number: int) -> LearnedMachine:
         """Return a learned machine, or for 0 what holds for all others."""
-        return self.machines[number - 1] if number else LearnedMachine(UNLEARNED, False, self.long_rows, self.optional)
+        if number:
+            return self.machines[number - 1]
+        return LearnedMachine(UNLEARNED, False, self.long_rows, self.optional, day_rows=self.day_rows)
 
 
 class MachinePlace(Struct, frozen=True):

@@ -29,6 +29,8 @@ from fog_common.wire.types import (
     ShortStr,
 )
 
+WATCH_HOLD_S: Final = 2.0
+"""The hold time of a watch that names none, and of the replay of a log."""
 MIN_JOIN_S: Final = 300.0
 MAX_SPAN_S: Final = 7 * 86_400.0
 MAX_CAUSES: Final = 6

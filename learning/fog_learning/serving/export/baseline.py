@@ -7,6 +7,7 @@ states of its machine in both windows at once: these are its candidates, and tho
 from __future__ import annotations
 
 from typing import Final
+from zlib import crc32
 
 import numpy as np
 from onnx import TensorProto, helper
@@ -19,6 +20,7 @@ from fog_common.wire.data.baselines import (
     IS_LONG_OUTPUT,
     MACHINE_INPUT,
     MACHINE_OUTPUT,
+    VIEWS_OUTPUT,
 )
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
@@ -26,7 +28,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.models.baseline import THRESHOLD_SCORE, FleetBaselines, Gaussian
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.inference.baseline_answers import baseline_outputs
-from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of
+from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, regression_of
 
 _TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL": TensorProto.BOOL}
 
@@ -34,7 +36,8 @@ _TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL":
 def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     quantities = len(inputs.features)
     width = 2 * quantities
-    states, candidates_by_machine, means, whitenings = _tables(model, width)
+    states, candidates_by_machine, gaussians = _tables(model, width)
+    means, whitenings = map(np.array, zip(*map(arrays_of, gaussians), strict=True))
     count = candidates_by_machine.shape[1]
     writer = GraphWriter()
     add = writer.add
@@ -78,7 +81,11 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     plain_distances = add(
         "ReduceSumSquare", add("Mul", add("Slice", offsets, [0], [states], [1]), units), [2], keepdims=0
     )
-    chosen = add("Where", is_long, states, add("ArgMin", plain_distances, axis=1, keepdims=0))
+    resembled = add("ArgMin", plain_distances, axis=1, keepdims=0)
+    chosen = add("Where", is_long, states, resembled)
+    if model.conditions:
+        regressions = add("Gather", np.array([regression_of(each, model.conditions) for each in gaussians]), candidates)
+        usual = add("Add", usual, add("Squeeze", add("MatMul", add("Unsqueeze", offsets, [2]), regressions), [2]))
     shares = add("Div", parts, add("Unsqueeze", add("Max", scores, 1e-300), [2]))
     explanation = add(
         "GatherND", add("Concat", shares, features, usual, axis=2), add("Unsqueeze", chosen, [1]), batch_dims=1
@@ -88,6 +95,15 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     add("TopK", add("ReduceSum", add("Slice", by_quantity, [0], [2], [2]), [2], keepdims=0), [outputs[3].shape[1]])
     writer.graph.node[-1].output.append(CAUSE_COLUMNS_OUTPUT)
     add("GatherND", by_quantity, add("Unsqueeze", CAUSE_COLUMNS_OUTPUT, [2]), batch_dims=1, name=CAUSE_VALUES_OUTPUT)
+
+    viewed = add(
+        "GatherElements", candidates, add("Pad", add("Unsqueeze", resembled, [1]), [0, 0, 0, 1], states), axis=1
+    )
+    view_scores = add("Concat", *(add("Reshape", each, [-1, 1, 1]) for each in (short_score, long_score)), axis=1)
+    unwatched = add("Gather", np.where(whitenings.any(2), 0.0, np.nan), viewed)
+    view_features = add("Add", add("Concat", short, long, axis=1), unwatched)
+    ids = add("Gather", _state_ids(model, gaussians)[:, None], viewed)
+    add("Concat", ids, view_scores, view_features, axis=2, name=VIEWS_OUTPUT)
 
     for spec in outputs:
         writer.output(spec.name, _TYPES[spec.datatype], spec.shape[1:])
@@ -109,8 +125,15 @@ def _plain_units(means: Array, whitenings: Array, states: Array) -> Array:
     return np.asarray(1 / (np.ptp(means[states], axis=1, keepdims=True) + reaches[states].min(1, keepdims=True)))
 
 
-def _tables(model: FleetBaselines, width: int) -> tuple[int, Array, Array, Array]:
-    """Return how many candidates are short, each machine's numbers of them, and the means and whitenings by number."""
+def _state_ids(model: FleetBaselines, gaussians: list[Gaussian]) -> Array:
+    """A state keeps its id from one version to the next. The second and third of a cycle are its rest and its changes."""
+    baselines = (model.fleet, *map(model.baseline_of, model.machines))
+    resting = {state for each in baselines if len(each.states) > 2 for state in each.states[1:3]}
+    return np.array([(1.0 + crc32(each.mean)) * (-1 if each in resting else 1) for each in gaussians])
+
+
+def _tables(model: FleetBaselines, width: int) -> tuple[int, Array, list[Gaussian]]:
+    """Return how many candidates are short, each machine's numbers of them, and the states by number."""
     never_alarms = Gaussian(bytes(8 * width), bytes(8 * width**2), 0, 0)
     machines = [(short, long or [never_alarms]) for short, long in map(model.states_of, range(len(model.machines) + 1))]
     shorts, longs = (max(map(len, each)) for each in zip(*machines, strict=True))
@@ -119,5 +142,4 @@ def _tables(model: FleetBaselines, width: int) -> tuple[int, Array, Array, Array
         [numbers.setdefault(each, len(numbers)) for each in (short * shorts)[:shorts] + (long * longs)[:longs]]
         for short, long in machines
     ]
-    means, whitenings = zip(*map(arrays_of, numbers), strict=True)
-    return shorts, np.array(candidates), np.array(means), np.array(whitenings)
+    return shorts, np.array(candidates), [*numbers]

@@ -287,7 +287,8 @@ def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
     if not takes_windows:
         return signature
     baselines = _read_metadata(session, "baselines", Baselines)
-    has_baselines = baselines and signature.batches and signature.outputs == baseline_outputs(len(signature.features))
+    outputs = baseline_outputs(len(signature.features))
+    has_baselines = baselines and signature.batches and signature.outputs in (outputs, outputs[:-1])  # as once stored
     return replace(signature, windows=windows, baselines=baselines if has_baselines else UNSET)
 
 

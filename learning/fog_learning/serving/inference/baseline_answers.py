@@ -1,4 +1,4 @@
-"""Turns the outputs of the model `baseline` into the fields of an answer, and applies the deadband. Needs no numpy."""
+"""Turns the outputs of the model `baseline` into the fields of an answer. Needs no numpy."""
 
 from __future__ import annotations
 
@@ -7,21 +7,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import isfinite
 from typing import Any, Final
 
-from fog_common.grouping import drop_oldest
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.data.baselines import (
     CAUSE_COLUMNS_OUTPUT,
     CAUSE_VALUES_OUTPUT,
     IS_LONG_OUTPUT,
     MACHINE_OUTPUT,
+    VIEWS_OUTPUT,
     Baselines,
 )
 from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_common.wire.text import format_list
 
 MAX_CAUSES: Final = 3
 MIN_CAUSE_SHARE: Final = 0.15
-CLEAR_RATIO: Final = 0.5
-MAX_ALARMED_SERIES: Final = 1024
 
 
 def baseline_outputs(quantities: int) -> tuple[TensorSpec, ...]:
@@ -33,6 +32,7 @@ def baseline_outputs(quantities: int) -> tuple[TensorSpec, ...]:
         TensorSpec(CAUSE_COLUMNS_OUTPUT, "INT64", (-1, causes)),
         TensorSpec(CAUSE_VALUES_OUTPUT, "FP64", (-1, causes, 6)),
         TensorSpec(IS_LONG_OUTPUT, "BOOL", (-1,)),
+        TensorSpec(VIEWS_OUTPUT, "FP64", (-1, 2, 2 + 2 * quantities)),
     )
 
 
@@ -47,7 +47,7 @@ def baseline_answers(signature: Signature, outputs: Mapping[str, bytes]) -> Iter
             "score": score if isfinite(score) else None,
             "anomaly": anomaly,
             "ratio": score if isfinite(score) else None,
-            "causes": list(_causes(signature.features, columns, values, is_long)),
+            "causes": causes_of(signature, columns, values, is_long),
             **baseline_fields(signature.baselines, number),
         }
 
@@ -61,19 +61,21 @@ def baseline_fields(baselines: Baselines, number: int) -> dict[str, Any]:
     }
 
 
-def _causes(
-    names: Sequence[str], columns: Sequence[int], values: Sequence[float], is_long: bool
-) -> Iterator[dict[str, Any]]:
+def causes_of(
+    signature: Signature, columns: Sequence[int], values: Sequence[float], is_long: bool
+) -> list[dict[str, Any]]:
+    names, causes = signature.features, []
+    given = {"conditions": conditions} if (conditions := signature.conditions) else {}
     for rank, column in enumerate(columns):
         level_share, spread_share, level, spread, usual_level, usual_spread = values[6 * rank : 6 * rank + 6]
         share = level_share + spread_share
         if rank and share < MIN_CAUSE_SHARE:
-            return
+            break
         # A step in the level spreads the readings too, and the level says more.
         is_level = 4 * level_share >= share or not isfinite(spread)
         value, usual = (level, usual_level) if is_level else (spread * spread, usual_spread * usual_spread)
         if 0 <= column < len(names) and isfinite(share + value + usual):
-            yield {
+            cause = {
                 "quantity": names[column],
                 "measure": "level" if is_level else "spread",
                 "window": "long" if is_long else "short",
@@ -81,6 +83,8 @@ def _causes(
                 "usual": float(f"{usual:.7g}"),
                 "share": round(share, 2),
             }
+            causes.append(cause | given)
+    return causes
 
 
 def cause_text(cause: Mapping[str, Any]) -> str:
@@ -91,27 +95,10 @@ def cause_text(cause: Mapping[str, Any]) -> str:
     )
     value, usual = (f"{float(f'{number:.{digits}g}'):.10g}" for number in numbers)
     verb = "varies by " if cause["measure"] == "spread" else "averages " if cause["window"] == "long" else ""
-    return f"{cause['quantity']} {verb}{value}{' over its cycles' * (cause['window'] == 'long')}, normally {usual}"
-
-
-class Deadband:
-    """Lets an anomaly go on until the score is well below the threshold, so that it does not flicker."""
-
-    def __init__(self) -> None:
-        self._in_alarm: dict[str, None] = {}
-
-    @property
-    def in_alarm(self) -> tuple[str, ...]:
-        return tuple(self._in_alarm)
-
-    def forget(self, series: str) -> None:
-        self._in_alarm.pop(series, None)
-
-    def apply(self, series: str, answer: dict[str, Any], has_begun_elsewhere: bool = False) -> None:
-        """Take the next answer of a series, and change its field `anomaly`."""
-        if has_begun_elsewhere or series in self._in_alarm:
-            self.forget(series)
-            answer["anomaly"] = answer["ratio"] is None or answer["ratio"] >= CLEAR_RATIO
-        if answer["anomaly"]:
-            self._in_alarm[series] = None
-            drop_oldest(self._in_alarm, keep=MAX_ALARMED_SERIES)
+    given = f" at this {format_list(cause['conditions'], 4)}" if "conditions" in cause else ""
+    if given and not verb and numbers[1] > 0 and 0.01 <= abs(share := numbers[0] / numbers[1] - 1) <= 1:
+        way = "more" if share > 0 else "less"
+        return f"{100 * abs(share):.0f} % {way} {cause['quantity']} than{given} ({value}, normally {usual})"
+    return (
+        f"{cause['quantity']} {verb}{value}{' over its cycles' * (cause['window'] == 'long')}, normally {usual}{given}"
+    )

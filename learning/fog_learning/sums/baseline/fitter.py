@@ -94,6 +94,8 @@ class ReadingsFitter:
     ) -> Sequence[TaughtState]:
         rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
         short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
+        if sample.recents and sample.features == self._features:
+            taught = kept_states(base, taught, key, Baseline(sample.recents[-1].states), self.is_safe)
         threshold, row_count = min(1.0, sample.threshold), max(len(short), sample.count) * self._windowing.step
         return taught_states(base, taught, key, short, long, threshold, self.is_safe, is_asked, row_count)
 

@@ -22,17 +22,34 @@ WANDER: Final = 0.3
 """How much a feature is distrusted if it differs more between the blocks than within them."""
 RIDGE: Final = 0.01
 """The share that is added to the variance of each condition before the other features are regressed on it."""
+CHANCE: Final = 90.0
+"""A slope on a condition is dropped if it explains less of a variance than this, divided by the number of windows.
+
+That is three standard errors, where ten windows overlap. A slope from chance would let a condition raise an alarm.
+"""
+CONSTANT_TOLERANCE: Final = 0.05
+"""A quantity that never changed is taken to vary by this share of its value, or of 1."""
 QUANTILE: Final = 0.99
 MARGIN: Final = 2.0
 MIN_THRESHOLD: Final = 16.0
 """Four standard deviations. The windows of a machine on a timer hardly vary, so their quantile says nothing."""
 
 
-def block_sums(features: Array, weights: Array, blocks: Array) -> Array:
-    """Return for each block the weighted products of: 1 for each quantity that a window has, and its features."""
+def products_of(features: Array, weights: Array | float = 1.0) -> Array:
+    """Return the weighted products of: 1 for each quantity that a window has, and its features."""
     has_quantity = ~np.isnan(features[:, : features.shape[1] // 2])
-    padded = np.hstack([has_quantity, np.nan_to_num(features)]) * np.sqrt(weights)[:, None]
-    return np.array([(rows := padded[blocks == block]).T @ rows for block in range(BLOCKS)])
+    padded = np.hstack([has_quantity, np.nan_to_num(features)]) * np.reshape(np.sqrt(weights), (-1, 1))
+    return np.asarray(padded.T @ padded)
+
+
+def block_sums(features: Array, weights: Array, blocks: Array) -> Array:
+    return np.array([products_of(features[blocks == block], weights[blocks == block]) for block in range(BLOCKS)])
+
+
+def constant_floor(levels: Array, deviations: Array) -> Array:
+    """Return the variance that the features of a quantity get if it has never changed."""
+    tolerances = np.where(deviations > 0, 0, CONSTANT_TOLERANCE * np.where(abs(levels) > 1e-30, abs(levels), 1))
+    return np.append(tolerances**2, tolerances)
 
 
 def weighted_quantile(values: Array, weights: Array, share: float) -> Array:
@@ -81,10 +98,8 @@ class BlockGaussian:
     def unseen_distances(self, features: Array, blocks: Array) -> Array:
         """Return each window's squared Mahalanobis distance from the other blocks, or from all if those are empty."""
         distances = np.zeros(len(features))
-        total = self._sums.sum(0)
         for block, sums in enumerate(self._sums):
-            others = total - sums if _moments(total - sums)[0].max() > self.windows / 4 else total
-            mean, whitening = self._arrays(others)
+            mean, whitening = self._without(sums)
             distances[blocks == block] = np.square(np.nan_to_num(features[blocks == block] - mean) @ whitening).sum(1)
         return distances
 
@@ -94,6 +109,22 @@ class BlockGaussian:
         centre = self._shift + mean
         left = centre + np.nan_to_num(features - centre) @ self._residuals(covariance)
         return np.where(np.isnan(features), np.nan, left)
+
+    def unseen_mean_distance(self) -> float:
+        """Return the mean of `unseen_distances`, for which the sums are enough."""
+        total = 0.0
+        for sums in self._sums:
+            (mean, whitening), (counts, own_mean, covariance) = self._without(sums), _moments(sums)
+            offsets = (self._shift + own_mean * self._scale - mean) * (counts > 0)
+            products = covariance * np.outer(self._scale, self._scale) + np.outer(offsets, offsets)
+            total += counts.max() * float((products @ whitening * whitening).sum())
+        return max(0.0, total / self.windows)
+
+    def _without(self, sums: Array) -> tuple[Array, Array]:
+        total = self._sums.sum(0)
+        return self._arrays(
+            total - sums if (total - sums).diagonal()[: len(sums) // 3].max() > self.windows / 4 else total
+        )
 
     def stored(self, threshold: float) -> Gaussian:
         mean, whitening = self._arrays(self._sums.sum(0))
@@ -116,6 +147,11 @@ class BlockGaussian:
         if given.any():
             ridged = covariance + np.diag(RIDGE * np.diag(covariance).clip(0) + self._floor)
             residuals[given] = -np.linalg.solve(ridged[np.ix_(given, given)], covariance[given] * ~given)
+            variances = np.diag(covariance)
+            is_chance = (
+                residuals[given] ** 2 * variances[given, None] < min(0.25, CHANCE / max(1.0, self.windows)) * variances
+            )
+            residuals[given] *= ~is_chance
         return residuals
 
 

@@ -17,10 +17,12 @@ from fog_learning.array_type import Array
 from fog_learning.models.baseline import MAX_STATES, Baseline, Coverage, Gaussian
 from fog_learning.sums.baseline.gaussians import (
     BLOCKS,
+    CONSTANT_TOLERANCE,
     SHRINKAGE,
     TIGHT_SHRINKAGE,
     BlockGaussian,
     block_sums,
+    constant_floor,
     noise_threshold,
     rescaled,
     threshold_of,
@@ -48,8 +50,6 @@ FLOOR: Final = (1e-6, 1e-6)
 STATE_FLOOR: Final = (0.002, 0.01)
 LONG_FLOOR: Final = (0.005, 0.00125)
 OUTLIER_FLOOR: Final = (0.002, 0.1)
-CONSTANT_TOLERANCE: Final = 0.05
-"""A quantity that never changed is taken to vary by this share of its value, or of 1."""
 MAX_HELD_SHARE, MIN_HELD_CHANGES = 0.05, 3
 """A slow or coarse sensor changes in so few windows that their variance says nothing about its ordinary steps."""
 GLITCH_EXCESS: Final = 5.0
@@ -207,6 +207,8 @@ class MachineFit:
 
     def _fit_long(self, rows: int, period: float, has_timestamps: bool) -> Gaussian | None:
         cycle, points, floor = self.cycle, self.long, self._floor(LONG_FLOOR)
+        if cycle and self._conditions and not (cycle.switches and {*cycle.columns}.isdisjoint(self._conditions)):
+            return None  # it follows the weather or the load
         if cycle is None or (has_timestamps and cycle.rows * period > SLOW_CYCLE_S and self.cycles < MIN_SLOW_CYCLES):
             return None
         faults = [each for each in self.findings if each.end > each.start]
@@ -309,8 +311,7 @@ def _scales(points: Points) -> tuple[Array, Array]:
     # A glitch must not count, unless nothing else has changed.
     deviations = np.where((of_bulk := deviations_in(bulk)) > 0, of_bulk, deviations_in(features))
     levels = abs(bulk[0, : len(deviations)])
-    tolerances = np.where(deviations > 0, 0, CONSTANT_TOLERANCE * np.where(levels > 1e-30, levels, 1))
-    floors = np.array([tolerances**2, tolerances])
+    floors = constant_floor(levels, deviations).reshape(2, -1)
     for column, swings in enumerate(np.hsplit(features, 2)[1].T ** 2):
         changes = swings > 1e-9 * levels[column]
         if 0 < points.weights @ changes < MAX_HELD_SHARE * points.weights.sum():

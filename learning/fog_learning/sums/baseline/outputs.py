@@ -47,6 +47,14 @@ def scores_of(states: Sequence[Gaussian], features: Array) -> Array:
     return np.asarray(np.min(scores, 0))
 
 
+def regression_of(state: Gaussian, conditions: Sequence[int]) -> Array:
+    """Return the matrix that turns the offsets of the conditions into those that they lead one to expect."""
+    whitening = arrays_of(state)[1]
+    is_given = np.tile(np.isin(range(len(whitening) // 2), conditions), 2)[:, None]
+    gains = np.linalg.norm(whitening, axis=1).clip(1 / MAX_OFFSET)
+    return np.asarray(-(whitening * is_given) @ np.linalg.pinv(whitening * ~is_given / gains[:, None]) / gains)
+
+
 def without_spikes(values: Array) -> Array:
     """Replace each value along the last axis by the median of the latest three. A spike would stay in a long window."""
     if values.shape[-1] < 3:

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from fog_common.wire.data.baselines import Baselines, MachinePlace
 from fog_common.wire.serving.verdicts import GivenVerdict, LearningPeriod
+from fog_learning.models.baseline import Gaussian
 
 MIN_CAUGHT_SHARE: Final = 0.5
 
@@ -21,6 +22,11 @@ class KeptInput(Struct, frozen=True, array_like=True):
     """A steady time."""
     content: bytes
     """See `stored_inputs.py`."""
+
+
+class KeptStates(Struct, frozen=True, array_like=True):
+    at: float
+    states: tuple[Gaussian, ...]
 
 
 class AlarmSample(Struct):
@@ -37,6 +43,8 @@ class AlarmSample(Struct):
     """A fault's test: the windows with the highest scores, or photos that are drawn by their scores."""
     windows: list[KeptInput] = []
     """An even sample. The content is the features of the short and of the long window, as float64."""
+    recents: list[KeptStates] = []
+    """Of a slow change, the machine's recent baseline at several times. A verdict keeps the last that it covers."""
 
 
 class Lesson(NamedTuple):

@@ -1,0 +1,75 @@
+"""Follows how far a machine has been from its learned baseline over the last day, and says when that is a slow change."""
+
+from __future__ import annotations
+
+from math import exp, inf
+from statistics import median
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+
+from fog_learning.array_type import Array
+from fog_learning.sums.baseline.changes.recent import DAYS
+
+PARTS: Final = 7
+"""The distance is the median over so many parts of a day."""
+FIRST_LIMIT: Final = 2.0
+CLEAR_RATIO: Final = 0.5
+"""The deadband: a score above 1 is unlike a baseline, and only one below this is like it."""
+MAX_HISTORY: Final = 200
+
+
+class _Course(Struct, array_like=True):
+    """Each state has its own, so that a weekend's rest does not end the change of a running machine."""
+
+    means: list[float] = []
+    """The geometric mean of the scores in each of its latest parts."""
+    log_sum: float = 0.0
+    count: int = 0
+    idle_parts: int = 0
+
+
+class SlowChange(Struct):
+    id: int = 0
+    """It is 0 unless one stands. Each doubling is another change."""
+    limit: float = FIRST_LIMIT
+    doubled_in: float = 0.0
+    """How long the distance has taken to double until that change was told, or 0 if that is unknown."""
+    courses: dict[float, _Course] = {}
+    lows: list[tuple[float, float]] = []
+    """Each distance that has not been undercut since, with its time."""
+
+    def add(self, state: float, scores: Array) -> None:
+        course = self.courses.setdefault(state, _Course())
+        course.log_sum += float(np.log(scores.clip(1e-9, 1e100)).sum())
+        course.count += len(scores)
+
+    def end_part(self, time: float, part_windows: int, new_id: int) -> None:
+        """With a `new_id` of 0, nothing is told."""
+        for state, course in list(self.courses.items()):
+            if 4 * course.count >= part_windows:
+                self.courses[state] = _Course(
+                    [*course.means[1 - PARTS :], exp(min(700, course.log_sum / course.count))]
+                )
+            elif course.idle_parts < DAYS * PARTS:
+                course.idle_parts += 1
+            else:
+                del self.courses[state]
+        if not (known := [each.means for each in self.courses.values() if each.means]):
+            return
+        distance = max(median(means + [0.0] * (PARTS - len(means))) for means in known)
+        if max(map(len, known)) > PARTS // 2:
+            self.lows = [*(low for low in self.lows[-MAX_HISTORY:] if low[0] < distance), (distance, time)]
+        if new_id and distance > self.limit:
+            half_at = max((at for low, at in self.lows if 2 * low <= distance), default=inf)
+            self.id, self.limit, self.doubled_in = new_id, 2 * distance, max(0.0, time - half_at)
+        elif self._latest() < CLEAR_RATIO:
+            self.id, self.limit = 0, FIRST_LIMIT
+
+    def put_up_with(self, score: float) -> None:
+        """Tell nothing until the machine is twice as far as now."""
+        self.limit = max(FIRST_LIMIT, 2 * score, 2 * self._latest())
+
+    def _latest(self) -> float:
+        return max((mean for each in self.courses.values() for mean in each.means[-(PARTS // 2 + 1) :]), default=0.0)
