@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import groupby, pairwise
-from math import ceil
+from math import ceil, inf
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -55,6 +55,7 @@ class _Change(Struct, array_like=True):
     before: States
     is_long: bool
     """Whether only the long window has seen it."""
+    is_fresh: bool = True
     leaders: set[str] = set()
     peak: float = 0.0
     bad_windows: int = 0
@@ -113,7 +114,6 @@ class MachineChanges:
             self._clears_below, memory.slow.courses, memory.slow.lows = 1.0, {}, []
         memory.learned, self._threshold, self._conditions = learned, threshold, conditions
         self._day = 0 if is_learning else ceil(learned.day_rows / windowing.step)
-        self._part = max(1, self._day // PARTS)
         self._long_windows = ceil((learned.long_rows + windowing.length) / windowing.step)
         self._settling_windows = ceil(2 * windowing.length / windowing.step)
         if not self._day:
@@ -138,13 +138,14 @@ class MachineChanges:
         """
         memory, first = self._memory, 0
         while first < len(times):
-            end = first + self._part - memory.windows % self._part if self._day else len(times)
+            part_end = ceil((memory.windows * PARTS // self._day + 1) * self._day / PARTS) if self._day else inf
+            end = min(len(times), first + part_end - memory.windows)
             part = views[first:end].copy()
             part[:, :, 1] = np.fmin(part[:, :, 1] / self._threshold, 1e100)
             yield from self._follow_part(times[first:end], part, leaders[first:end], begins_above)
             memory.time, memory.score, first = float(times[first:end][-1]), float(part[-1, 0, 1]), end
             memory.windows += len(part)
-            if self._day and not memory.windows % self._part:
+            if memory.windows == part_end:
                 self._end_part()
             elif len(self._pending) > MAX_PENDING:
                 self._add_pending()
@@ -196,6 +197,8 @@ class MachineChanges:
         long *= not memory.masked_windows
         if sudden := memory.sudden:
             old_short, old_long = scores_in(sudden.before)[place].tolist()
+            if sudden.is_fresh:  # a lone window above the threshold does not open the deadband
+                sudden.is_fresh, clears_below = False, max(clears_below, min(1.0, begins_above))
             is_long_back = old_long < clears_below or memory.masked_windows > 0
             # Only the long window says anything while a faulty machine rests.
             if old_short < clears_below and (is_long_back or (is_running and not sudden.is_long)):
@@ -239,7 +242,7 @@ class MachineChanges:
             memory.sudden.parts += 1
             memory.recent.layers += [memory.sudden.id] * (memory.sudden.parts == UNLEARNED_PARTS)
         memory.slow.end_part(
-            memory.time, self._part, 0 if memory.sudden or memory.standing else self._new_id(memory.time)
+            memory.time, self._day // PARTS, 0 if memory.sudden or memory.standing else self._new_id(memory.time)
         )
         if memory.windows >= self._day:
             memory.windows = 0

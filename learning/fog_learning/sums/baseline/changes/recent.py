@@ -24,7 +24,7 @@ MIN_WINDOWS: Final = 10
 MAX_HELD_SHARE: Final = 0.05
 STALE_SCORE: Final = 0.25
 """A state needs no recent Gaussian while its mean score of each day stays below this. One would only hide slight faults."""
-TAIL_DEVIATIONS: Final = 8.0
+TAIL_DEVIATIONS: Final = 6.0
 """Sums give the mean distance and no quantile. Noise has its 99 % at 2.3 deviations, and real readings at about these."""
 FLOORS: Final = (1e-6, 0.005)
 """The least variance in the short and in the long window, as a share of the quantity's own."""

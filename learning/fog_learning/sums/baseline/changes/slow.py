@@ -48,7 +48,7 @@ class SlowChange(Struct):
     def end_part(self, time: float, part_windows: int, new_id: int) -> None:
         """With a `new_id` of 0, nothing is told."""
         for state, course in list(self.courses.items()):
-            if 4 * course.count >= part_windows:
+            if 4 * course.count > part_windows:
                 self.courses[state] = _Course(
                     [*course.means[1 - PARTS :], exp(min(700, course.log_sum / course.count))]
                 )
@@ -61,7 +61,7 @@ class SlowChange(Struct):
         distance = max(median(means + [0.0] * (PARTS - len(means))) for means in known)
         if max(map(len, known)) > PARTS // 2:
             self.lows = [*(low for low in self.lows[-MAX_HISTORY:] if low[0] < distance), (distance, time)]
-        if new_id and distance > self.limit:
+        if new_id and distance > self.limit and max(means[-1] for means in known) > 1:
             half_at = max((at for low, at in self.lows if 2 * low <= distance), default=inf)
             self.id, self.limit, self.doubled_in = new_id, 2 * distance, max(0.0, time - half_at)
         elif self._latest() < CLEAR_RATIO:
