@@ -27,7 +27,6 @@ import foglearn
 from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.messages import Answer
 from fog_common.errors import FogError
-from fog_learning.serving.inference.baseline_answers import Deadband
 from foglearn.answers.opening import open_model
 from foglearn.answers.stream import Answers
 from foglearn.log_replay.series_replay import runs_of
@@ -61,13 +60,11 @@ def product(model_name: str, normal: pd.DataFrame, later: pd.DataFrame) -> pd.Da
         card = (model := open_model(file)).card
         assert card and card.threshold
         answers = [*Answers(model, [f"{folder}/later.parquet"])]
-    deadband = Deadband()
     for answer in answers:
         answer["machine"], answer["time"] = answer["row"].removesuffix("Z").split()
-        if model_name:  # with twice its threshold, and the deadband
+        if model_name:  # with twice its threshold
             ratio = answer["score"] / card.threshold.score / 2
             answer |= {"ratio": ratio, "anomaly": ratio > 1}
-            deadband.apply(answer["machine"], answer)
     return pd.DataFrame(answers)[["machine", "time", "anomaly"]]
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -20,7 +20,7 @@ from fog_agent.shared.record_policy import RecordPolicy
 from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.alarms.service import AlarmService
-from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.feed import MAX_REQUEST_ROWS, _answers_of, _stacked_inputs
 from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
@@ -33,7 +33,6 @@ from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.models.baseline import read_baselines
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
 from fog_learning.sums.baseline.outputs import LongWindow
 from fog_learning.training.backends.baseline.readings import BaselineBackend
@@ -41,6 +40,8 @@ from fog_learning.training.backends.baseline.refit import RefitBackend
 from fog_learning.training.backends.baseline.rounds import BaselineRounds
 from fog_learning.validation.job_reader import job_from
 from foglearn.answers.local_model import LocalModel
+
+PLAN: Final = Plan(hold_s=2.0, sources=("pump",))
 
 
 class TableFeed:
@@ -71,16 +72,23 @@ class TableFeed:
         return self.feed_rows(zip(table["machine"], times.tolist(), rows, strict=True))
 
     def feed_rows(self, readings: Iterable[tuple[str, float, Any]]) -> list[tuple[str, float, bool]]:
-        windowing, answers = self.model.signature.windows, []
-        assert windowing
+        signature, examples, answers = self.model.signature, [], []
+        assert signature.windows
         for machine, self.now, row in readings:
             (rows := self._rows.setdefault(machine, [])).append(row)
-            if len(rows) == windowing.length:
-                answers.append((machine, self.now, self._answer(machine, np.array(rows).T)))
-                del rows[: windowing.step]
+            if len(rows) == signature.windows.length:
+                examples.append(self._example(machine, np.array(rows).T))
+                del rows[: signature.windows.step]
+        for first in range(0, len(examples), MAX_REQUEST_ROWS):
+            batch = examples[first : first + MAX_REQUEST_ROWS]
+            reply = replace(self.model.infer(_stacked_inputs(batch))[1], version=self.version)
+            for example, answer in zip(batch, _answers_of("", batch, reply, signature, PLAN), strict=True):
+                self.sensitivity.apply(answer, signature)
+                self.on_answers([example], [answer], signature)
+                answers.append((answer.fields["series"], answer.time, bool(answer.fields["anomaly"])))
         return answers
 
-    def _answer(self, machine: str, window: Any) -> bool:
+    def _example(self, machine: str, window: Any) -> Example:
         signature = self.model.signature
         assert signature.baselines and signature.windows
         learned = signature.baselines.machine(signature.baselines.number_of(machine))
@@ -94,17 +102,15 @@ class TableFeed:
             InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([learned.name])),
             InferTensor(HISTORY_INPUT, "FP64", (1, len(history)), history.tobytes()),
         )
-        (fields,) = flat_answers(signature, self.model.infer(inputs)[1].outputs, max_values=0)
-        answer = Answer("", self.now, self.now, self.version, fields | {"series": machine})
-        self.sensitivity.apply(answer, signature)
-        self.on_answers([Example(self.now, self.now, inputs, {"series": machine})], [answer], signature)
-        return bool(answer.fields["anomaly"])
+        return Example(self.now, self.now, inputs, {"series": machine})
 
 
 class Replay(TableFeed):
     """Trains on `first`, and then stands in for the coordinator of one node. Alarms are numbered from 1."""
 
-    def __init__(self, folder: Path, first: pd.DataFrame, length: int = 10, **setup_keys: Any) -> None:
+    def __init__(
+        self, folder: Path, first: pd.DataFrame, length: int = 10, conditions: Sequence[str] = (), **setup_keys: Any
+    ) -> None:
         sources = {"pump": SourceConfig(mqtt=SensorTopics(broker="plant", topic="hall/{machine}"))}
         keys = {
             "alarms": AlarmPolicy(),
@@ -128,11 +134,12 @@ class Replay(TableFeed):
         super().__init__(self._began_at)
         self._episodes: dict[str, Episode] = {}
         self._settings: dict[str, MachineSettings] = {}
-        self._file = folder / "m.safetensors"
+        self.file = folder / "m.safetensors"
         first.to_parquet(folder / "first.parquet", index=False)
         self._arguments = ({"t": 0}, 1, {"first": str(folder / "first.parquet")}, self.setup.machine_place("pump"))
         windows = {"length": length, "step": min(2, length // 2), "time": "time", "group": "machine"}
         data = {"name": "first", "windows": windows, "features": [*first.columns.drop(["time", "machine"])]}
+        data |= {"conditions": [*conditions]} if conditions else {}
         self._spec = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "baseline"}, "data": data}
         backend = BaselineBackend(job_from(self._spec), *self._arguments)
         if problems := backend.preflight():
@@ -151,11 +158,9 @@ class Replay(TableFeed):
 
     def restart(self) -> None:
         """Begin from what is on the disk, as after a kill."""
-        self.sensitivity = Sensitivity()
+        self.sensitivity = Sensitivity(self.file.with_name("pump"))
         feeds: Mapping[str, Any] = {"pump": self}
-        self.service = AlarmService(
-            self.setup, "m", Plan(hold_s=2.0, sources=("pump",)), feeds, self._on_update, self.now
-        )
+        self.service = AlarmService(self.setup, "m", PLAN, feeds, self._on_update, self.now)
         self.service.step(self.now)
 
     def feed(self, table: pd.DataFrame) -> list[tuple[str, float, bool]]:
@@ -187,11 +192,18 @@ class Replay(TableFeed):
         self._send(replace(given, **fields))
         return self.report.verdicts[0].problem
 
+    def release(self, number: int) -> None:
+        """End an alarm that only stands, with the machine's next answer."""
+        alarm = self.alarms[number - 1]
+        assert alarm.change
+        self._change(alarm.machine.name, released=(*self._change(alarm.machine.name).released[-16:], alarm.change))
+        self._send()
+
     def refit(self, follows_recordings: bool = False) -> None:
         self.store.expire(self.now, self.setup.alarms.evidence_days if self.setup.alarms else 0)
         job = job_from(self._spec | {"retrain": {"model": "m:1", "old_rows": follows_recordings / 2}})
         self._train(
-            RefitBackend(job, *self._arguments, parent=str(self._file), machines=partial(self.store.machines, "m"))
+            RefitBackend(job, *self._arguments, parent=str(self.file), machines=partial(self.store.machines, "m"))
         )
 
     def _train(self, backend: BaselineRounds[Any]) -> None:
@@ -202,7 +214,7 @@ class Replay(TableFeed):
             inputs = {"weights": weights, "mean": update["weights"]}
             weights = backend.run("aggregate", "t", inputs, {"round": number, **metrics})[0]["weights"]
         content = bytes(weights.encode(result_metadata(job_card("m", backend.job, 1, self._inputs))))
-        self._file.write_bytes(content)
+        self.file.write_bytes(content)
         self.baselines = read_baselines("m", content, self._inputs)
         self.model, self.version = LocalModel.of_export("m", export_source(content)), self.version + 1
 
