@@ -23,7 +23,7 @@ WANDER: Final = 0.3
 RIDGE: Final = 0.01
 """The share that is added to the variance of each condition before the other features are regressed on it."""
 CHANCE: Final = 90.0
-"""A slope on a condition is dropped if it explains less of a variance than this, divided by the number of windows.
+"""A slope on a condition is dropped if it explains less of what is left over than this, divided by the number of windows.
 
 That is three standard errors, where ten windows overlap. A slope from chance would let a condition raise an alarm.
 """
@@ -147,9 +147,9 @@ class BlockGaussian:
         if given.any():
             ridged = covariance + np.diag(RIDGE * np.diag(covariance).clip(0) + self._floor)
             residuals[given] = -np.linalg.solve(ridged[np.ix_(given, given)], covariance[given] * ~given)
-            variances = np.diag(covariance)
-            is_chance = (
-                residuals[given] ** 2 * variances[given, None] < min(0.25, CHANCE / max(1.0, self.windows)) * variances
+            explained = residuals[given] ** 2 * np.diag(covariance)[given, None]
+            is_chance = explained * max(4 * CHANCE, self.windows) < CHANCE * np.diag(
+                residuals.T @ covariance @ residuals
             )
             residuals[given] *= ~is_chance
         return residuals

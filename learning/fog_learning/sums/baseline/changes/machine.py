@@ -30,6 +30,7 @@ BACK_WINDOWS: Final = 2
 FURTHER_FAULT: Final = 1.5
 """A quantity that has not led a change yet is a further fault if it takes the score to this multiple of the peak."""
 MAX_PENDING: Final = 64
+_NONE: Final = States()
 
 
 class Status(NamedTuple):
@@ -111,7 +112,8 @@ class MachineChanges:
         """A machine whose baseline or threshold has changed is judged afresh. One that is learning has no recent days."""
         memory = self.memory
         if learned != (memory.learned or learned) or threshold != (self._threshold or threshold):
-            self._clears_below, memory.slow.courses, memory.slow.lows = 1.0, {}, []
+            self._clears_below = 1.0
+            memory.slow.measure_anew()
         memory.learned, self._threshold, self._conditions = learned, threshold, conditions
         self._day = 0 if is_learning else ceil(learned.day_rows / windowing.step)
         self._long_windows = ceil((learned.long_rows + windowing.length) / windowing.step)
@@ -143,7 +145,11 @@ class MachineChanges:
             part = views[first:end].copy()
             part[:, :, 1] = np.fmin(part[:, :, 1] / self._threshold, 1e100)
             yield from self._follow_part(times[first:end], part, leaders[first:end], begins_above)
-            memory.time, memory.score, first = float(times[first:end][-1]), float(part[-1, 0, 1]), end
+            memory.time, memory.score, first = (
+                float(times[first:end][-1]),
+                float(part[-1, : 2 - self.status.is_masked, 1].max()),
+                end,
+            )
             memory.windows += len(part)
             if memory.windows == part_end:
                 self._end_part()
@@ -166,12 +172,12 @@ class MachineChanges:
 
         status = self.status
         marks = [(0, status)]
-        is_idle = not (status.sudden or status.standing or status.is_masked)
+        is_idle = not (status.sudden or status.standing or status.is_masked or self._memory.slow.is_due)
         if not (is_idle and scores_in(status.recent).max() <= begins_above):
             for place, (time, state) in enumerate(zip(times.tolist(), views[:, 0, 0].tolist(), strict=True)):
                 if self._step(time, state >= 0, leaders[place], begins_above, scores_in, place):
                     self.status = self._status()
-                    self.revision += self.status.standing != marks[-1][1].standing
+                    self.revision += self.status[1:3] != marks[-1][1][1:3]  # what stands
                     marks.append((place, self.status))
         self._clears_below = CLEAR_RATIO
         for (first, status), (end, _) in pairwise([*marks, (len(times), self.status)]):
@@ -221,8 +227,12 @@ class MachineChanges:
             if change.back_windows >= BACK_WINDOWS:
                 del memory.standing[number:]
                 memory.recent.go_back(change.id, change.before)
-                memory.slow.courses = {}
+                memory.slow.measure_anew()
                 break
+        is_far = memory.slow.is_due and scores_in(_NONE)[place, : 2 - bool(memory.masked_windows)].max() > 1
+        if is_far and not (memory.sudden or memory.standing):
+            memory.slow.begin(self._new_id(time), time)
+            return True
         return memory.sudden is not was[0] or (len(memory.standing), memory.masked_windows > 0) != was[1:]
 
     def _is_further(self, change: _Change, score: float, is_running: bool, leader: str) -> bool:
@@ -241,9 +251,7 @@ class MachineChanges:
         if memory.sudden:
             memory.sudden.parts += 1
             memory.recent.layers += [memory.sudden.id] * (memory.sudden.parts == UNLEARNED_PARTS)
-        memory.slow.end_part(
-            memory.time, self._day // PARTS, 0 if memory.sudden or memory.standing else self._new_id(memory.time)
-        )
+        memory.slow.end_part(memory.time, self._day // PARTS)
         if memory.windows >= self._day:
             memory.windows = 0
             memory.recent.end_day(self._conditions)

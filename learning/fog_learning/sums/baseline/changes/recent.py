@@ -22,10 +22,12 @@ DAYS: Final = 7
 MAX_BLOCKS: Final = 128
 MIN_WINDOWS: Final = 10
 MAX_HELD_SHARE: Final = 0.05
-STALE_SCORE: Final = 0.25
+STALE_SCORE: Final = 0.15
 """A state needs no recent Gaussian while its mean score of each day stays below this. One would only hide slight faults."""
 TAIL_DEVIATIONS: Final = 6.0
 """Sums give the mean distance and no quantile. Noise has its 99 % at 2.3 deviations, and real readings at about these."""
+FEW_WINDOWS: Final = 100
+"""So few have shown little of the tail, and double the threshold."""
 FLOORS: Final = (1e-6, 0.005)
 """The least variance in the short and in the long window, as a share of the quantity's own."""
 
@@ -144,4 +146,5 @@ def _fit(blocks: list[Block], conditions: Sequence[int]) -> Gaussian:
     floor[len(levels) :] += is_held * spread_variances / share.clip(1e-9) / 4
     model = BlockGaussian(sums, floor, place, np.ones(len(place)), conditions=conditions)
     mean = model.unseen_mean_distance()
-    return model.stored(min(1e15, max(MIN_THRESHOLD, MARGIN * (mean + TAIL_DEVIATIONS * sqrt(2 * mean)))))
+    threshold = MARGIN * (mean + TAIL_DEVIATIONS * sqrt(2 * mean)) * (1 + (FEW_WINDOWS / windows) ** 2)
+    return model.stored(min(1e15, max(MIN_THRESHOLD, threshold)))

@@ -14,7 +14,7 @@ from fog_learning.sums.baseline.changes.recent import DAYS
 
 PARTS: Final = 7
 """The distance is the median over so many parts of a day."""
-FIRST_LIMIT: Final = 2.0
+FIRST_LIMIT: Final = 1.0
 CLEAR_RATIO: Final = 0.5
 """The deadband: a score above 1 is unlike a baseline, and only one below this is like it."""
 MAX_HISTORY: Final = 200
@@ -33,6 +33,7 @@ class _Course(Struct, array_like=True):
 class SlowChange(Struct):
     id: int = 0
     """It is 0 unless one stands. Each doubling is another change."""
+    distance: float = 0.0
     limit: float = FIRST_LIMIT
     doubled_in: float = 0.0
     """How long the distance has taken to double until that change was told, or 0 if that is unknown."""
@@ -45,8 +46,7 @@ class SlowChange(Struct):
         course.log_sum += float(np.log(scores.clip(1e-9, 1e100)).sum())
         course.count += len(scores)
 
-    def end_part(self, time: float, part_windows: int, new_id: int) -> None:
-        """With a `new_id` of 0, nothing is told."""
+    def end_part(self, time: float, part_windows: int) -> None:
         for state, course in list(self.courses.items()):
             if 4 * course.count > part_windows:
                 self.courses[state] = _Course(
@@ -56,20 +56,24 @@ class SlowChange(Struct):
                 course.idle_parts += 1
             else:
                 del self.courses[state]
-        if not (known := [each.means for each in self.courses.values() if each.means]):
-            return
-        distance = max(median(means + [0.0] * (PARTS - len(means))) for means in known)
-        if max(map(len, known)) > PARTS // 2:
-            self.lows = [*(low for low in self.lows[-MAX_HISTORY:] if low[0] < distance), (distance, time)]
-        if new_id and distance > self.limit and max(means[-1] for means in known) > 1:
-            half_at = max((at for low, at in self.lows if 2 * low <= distance), default=inf)
-            self.id, self.limit, self.doubled_in = new_id, 2 * distance, max(0.0, time - half_at)
-        elif self._latest() < CLEAR_RATIO:
+        known = [each.means for each in self.courses.values() if each.means]
+        self.distance = max((median(means + [0.0] * (PARTS - len(means))) for means in known), default=0.0)
+        if max(map(len, known), default=0) > PARTS // 2:
+            self.lows = [*(low for low in self.lows[-MAX_HISTORY:] if low[0] < self.distance), (self.distance, time)]
+        if known and max(map(max, known)) < CLEAR_RATIO:
             self.id, self.limit = 0, FIRST_LIMIT
+
+    @property
+    def is_due(self) -> bool:
+        return self.distance > self.limit
+
+    def begin(self, id: int, time: float) -> None:
+        half_at = max((at for low, at in self.lows if 2 * low <= self.distance), default=inf)
+        self.id, self.limit, self.doubled_in = id, 2 * self.distance, max(0.0, time - half_at)
+
+    def measure_anew(self) -> None:
+        self.courses, self.lows, self.distance = {}, [], 0.0
 
     def put_up_with(self, score: float) -> None:
         """Tell nothing until the machine is twice as far as now."""
-        self.limit = max(FIRST_LIMIT, 2 * score, 2 * self._latest())
-
-    def _latest(self) -> float:
-        return max((mean for each in self.courses.values() for mean in each.means[-(PARTS // 2 + 1) :]), default=0.0)
+        self.limit = max(FIRST_LIMIT, 2 * score, 2 * self.distance)
