@@ -31,7 +31,7 @@ def judge_answer(fields: dict[str, Any], signature: Signature, status: Status, r
     fields.update(anomaly=bool(reason), reason=reason, alarms=status.alarms)
     if status.is_masked:
         fields["partial"] = True
-    if status.sudden and any(status.recent):
+    if status.sudden and any(status.recent[:2]):
         fields["causes"] = _recent_causes(signature, status, fields["score"] or 0.0, views) or fields["causes"]
 
 
@@ -39,7 +39,7 @@ def _recent_causes(signature: Signature, status: Status, score: float, views: Ar
     """Say what is new, if it is the recent baseline that has given the score. The graph explains in the same way."""
     assert signature.baselines
     for is_long, (states, (_, learned, *_), features) in enumerate(
-        zip(status.recent, views, views[:, 2:], strict=True)
+        zip((status.recent.short, status.recent.long), views, views[:, 2:], strict=True)
     ):
         if states and score < learned and scores_of(states, features) >= 0.999 * min(score, 1.0):
             offsets = np.nan_to_num([features - arrays_of(each)[0] for each in states]).clip(-MAX_OFFSET, MAX_OFFSET)

@@ -145,11 +145,8 @@ class MachineChanges:
             part = views[first:end].copy()
             part[:, :, 1] = np.fmin(part[:, :, 1] / self._threshold, 1e100)
             yield from self._follow_part(times[first:end], part, leaders[first:end], begins_above)
-            memory.time, memory.score, first = (
-                float(times[first:end][-1]),
-                float(part[-1, : 2 - self.status.is_masked, 1].max()),
-                end,
-            )
+            memory.score = float(part[-1, : 2 - self.status.is_masked, 1].max())
+            memory.time, first = float(times[end - 1]), end
             memory.windows += len(part)
             if memory.windows == part_end:
                 self._end_part()
@@ -164,9 +161,10 @@ class MachineChanges:
         def scores_in(states: States) -> Array:
             if id(states) not in by_baseline:
                 scores = learned.copy()
-                for view in (view for view, own in enumerate(states) if own and scores[:, view].max() >= CLEAR_RATIO):
-                    near = scores_of(states[view], views[:, view, 2:]) / self._threshold
-                    scores[:, view] = np.where(learned[:, view] < CLEAR_RATIO, learned[:, view], near)
+                for view, own in enumerate((states.short, states.long)):
+                    if own and (is_far := learned[:, view] >= CLEAR_RATIO).any():
+                        near = scores_of(own, views[is_far, view, 2:]) / self._threshold
+                        scores[is_far, view] = np.maximum(near, learned[is_far, view] / states.reaches[view])
                 by_baseline[id(states)] = states, np.minimum(learned, scores)
             return by_baseline[id(states)][1]
 

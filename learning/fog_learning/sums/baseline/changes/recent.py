@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import sqrt
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from fog_learning.array_type import Array
 from fog_learning.models.baseline import Gaussian
@@ -22,8 +22,10 @@ DAYS: Final = 7
 MAX_BLOCKS: Final = 128
 MIN_WINDOWS: Final = 10
 MAX_HELD_SHARE: Final = 0.05
-STALE_SCORE: Final = 0.15
-"""A state needs no recent Gaussian while its mean score of each day stays below this. One would only hide slight faults."""
+REACH: Final = 10.0
+"""It explains scores of up to so many times the mean of its worst day, less 1. So however blunt, it hides no gross fault,
+and none at all while the learned baseline fits.
+"""
 TAIL_DEVIATIONS: Final = 6.0
 """Sums give the mean distance and no quantile. Noise has its 99 % at 2.3 deviations, and real readings at about these."""
 FEW_WINDOWS: Final = 100
@@ -31,10 +33,14 @@ FEW_WINDOWS: Final = 100
 FLOORS: Final = (1e-6, 0.005)
 """The least variance in the short and in the long window, as a share of the quantity's own."""
 
+Reach = Annotated[float, Meta(ge=1)]
+
 
 class States(NamedTuple):
     short: tuple[Gaussian, ...] = ()
     long: tuple[Gaussian, ...] = ()
+    reaches: tuple[Reach, Reach] = (1.0, 1.0)
+    """The highest learned score that each of the two may explain."""
 
 
 class Block(Struct, array_like=True):
@@ -42,7 +48,7 @@ class Block(Struct, array_like=True):
 
     day: int
     layer: int
-    view: int
+    view: Annotated[int, Meta(ge=0, le=1)]
     state: float
     shift: bytes
     products: bytes
@@ -93,7 +99,7 @@ class RecentBaseline(Struct):
             block.products = (block.around() + products).tobytes()
         else:
             self.blocks = [*self.blocks[1 - MAX_BLOCKS :], block := Block(*key, shift.tobytes(), products.tobytes())]
-        block.score_sum += float(scores.clip(0, 1).sum())
+        block.score_sum += float(scores.sum())
 
     def go_back(self, change: int, before: States) -> None:
         """Forget a change that is over, and all later ones."""
@@ -102,17 +108,18 @@ class RecentBaseline(Struct):
     def end_day(self, conditions: Sequence[int]) -> None:
         self.day += 1
         self.blocks = [each for each in self.blocks if each.day >= self.day - DAYS and each.layer in (0, *self.layers)]
-        self.layers = [layer for layer in self.layers if any(each.layer == layer for each in self.blocks)]
+        del self.layers[:-MAX_BLOCKS]
         groups: dict[tuple[int, float], list[Block]] = {}
         for block in self.blocks:
             groups.setdefault((block.view, block.state), []).append(block)
-        fitted = [
-            (view, _fit(blocks, conditions))
-            for (view, _), blocks in groups.items()
-            if sum(each.windows for each in blocks) >= MIN_WINDOWS
-            and any(each.score_sum > STALE_SCORE * each.windows for each in blocks)
-        ]
-        self.states = States(*(tuple(state for view, state in fitted if view == own) for own in (0, 1)))
+        states: list[list[Gaussian]] = [[], []]
+        reaches = [1.0, 1.0]
+        for (view, _), blocks in groups.items():
+            reach = REACH * max(each.score_sum / max(MIN_WINDOWS / 2, each.windows) for each in blocks) - 1
+            if reach > 1 and sum(each.windows for each in blocks) >= MIN_WINDOWS:
+                states[view].append(_fit(blocks, conditions))
+                reaches[view] = max(reaches[view], reach)
+        self.states = States(tuple(states[0]), tuple(states[1]), (reaches[0], reaches[1]))
 
     def summary(self) -> RecentBaseline:
         """Return one in which the days are added up, so that it is small and tells nothing of a single day."""
