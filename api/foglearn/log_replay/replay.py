@@ -159,4 +159,12 @@ def _notes(replays: Sequence[SeriesReplay], signature: Signature) -> Iterator[st
     elif signature.baselines.machines and unlearned:
         yield f"not learned, and so judged by the fleet's baseline: {format_list(list(unlearned))}"
     if incomplete := sum(each.incomplete_rows for each in replays):
-        yield f"a value is missing in {incomplete} of the rows, and each such row leaves a gap"
+        names = (
+            printable(f"{each.series.group} {name} from {time}".lstrip())
+            for each in replays
+            for name, time in each.first_missing.items()
+        )
+        yield (
+            f"a value is missing in {incomplete} of the rows ({format_list([*names], 3)}), and each such row leaves a "
+            "gap; where that lasts, a node raises an alarm that the machine is not watched"
+        )

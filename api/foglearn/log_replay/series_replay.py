@@ -101,6 +101,8 @@ class SeriesReplay:
         self.done_rows = self.windows = self.anomalies = self.incomplete_rows = 0
         self.anomalous: list[Span] = []
         self.marked: list[Span] = []
+        self.first_missing: dict[str, str] = {}
+        """For each quantity that lacks values, the time of the first."""
         self.blame = Counter[str]()
         self.ratios: list[tuple[Array, Array]] = []
         self._turned_back: set[int] = set()
@@ -116,7 +118,11 @@ class SeriesReplay:
         for found, is_fault in self.log.parts(self.series):
             found.rows[:] = self.done_rows + np.arange(len(found.rows))
             found.values[:, ~self.is_needed] = np.nan
-            self.incomplete_rows += int(np.isnan(found.values[:, self.is_needed]).any(1).sum())
+            is_missing = np.isnan(found.values) & self.is_needed
+            self.incomplete_rows += int(is_missing.any(1).sum())
+            for column in np.flatnonzero(is_missing.any(0)).tolist() if self.incomplete_rows else ():
+                (first,) = self._time_texts(found.times[is_missing[:, column]][:1])
+                self.first_missing.setdefault(self._signature.features[column], first)
             if is_fault is not None:
                 _add_spans(
                     self.marked, is_fault, found, bool(self.marked) and self.marked[-1].last + 1 == self.done_rows

@@ -97,7 +97,7 @@ def box_cells(answer: Answer, name_of_nothing: str) -> Iterator[tuple[str, ...]]
 
 
 def causes_text(causes: Sequence[dict[str, Any]]) -> str:
-    return printable("; ".join(map(cause_text, causes[:2])))
+    return printable("; ".join(map(cause_text, causes[:2], (True, False))))
 
 
 def _texts(answers: Sequence[Answer], key: str) -> Sequence[str]:

@@ -22,7 +22,7 @@ from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_learning.sums.baseline.changes.machine import Status
 
 Phase = Literal["ongoing", "interrupted", "ended"]
-Event = Literal["confirm", "interrupt", "end", "recur"]
+Event = Literal["confirm", "interrupt", "end", "recur", "recover"]
 TRANSITIONS: Final[dict[tuple[Phase, Event], Phase]] = {
     ("ongoing", "confirm"): "ongoing",
     ("ongoing", "interrupt"): "interrupted",
@@ -30,6 +30,7 @@ TRANSITIONS: Final[dict[tuple[Phase, Event], Phase]] = {
     ("interrupted", "confirm"): "ongoing",
     ("interrupted", "end"): "ended",
     ("ended", "recur"): "ongoing",
+    ("ended", "recover"): "ended",
 }
 FROM_MODEL: Final[tuple[EpisodeKind, ...]] = ("anomaly", "slow", "class")
 
@@ -151,6 +152,9 @@ class Episodes:
         kinds |= dict.fromkeys(status.standing, "anomaly")
         if (live := self.ongoing("anomaly")) and live.sudden in kinds:
             live.move("confirm", change=live.sudden)
+        for live in self.live if status.has_recovered else ():
+            if live.phase == "ended" and live.episode.span_s:
+                live.move("recover", span_s=0.0)
         by_change = {live.episode.change: live for live in self.live if live.episode.change}
         for change, live in by_change.items():
             if live.phase != "ended" and change not in kinds:

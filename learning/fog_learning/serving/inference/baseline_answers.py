@@ -87,7 +87,7 @@ def causes_of(
     return causes
 
 
-def cause_text(cause: Mapping[str, Any]) -> str:
+def cause_text(cause: Mapping[str, Any], names_conditions: bool = True) -> str:
     """Put a cause into words, such as `flow 32, normally 54`, with as many digits as tell the two apart."""
     numbers = (cause["value"], cause["usual"])
     digits = next(
@@ -95,7 +95,8 @@ def cause_text(cause: Mapping[str, Any]) -> str:
     )
     value, usual = (f"{float(f'{number:.{digits}g}'):.10g}" for number in numbers)
     verb = "varies by " if cause["measure"] == "spread" else "averages " if cause["window"] == "long" else ""
-    given = f" at this {format_list(cause['conditions'], 4)}" if "conditions" in cause else ""
+    *others, last = cause.get("conditions", [""]) if names_conditions else [""]
+    given = f" at this {format_list(others, 3)}{' and ' * bool(others)}{last}" if last else ""
     if given and not verb and numbers[1] > 0 and 0.01 <= abs(share := numbers[0] / numbers[1] - 1) <= 1:
         way = "more" if share > 0 else "less"
         return f"{100 * abs(share):.0f} % {way} {cause['quantity']} than{given} ({value}, normally {usual})"

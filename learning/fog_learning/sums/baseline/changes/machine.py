@@ -29,6 +29,8 @@ MAX_STANDING: Final = 6
 BACK_WINDOWS: Final = 2
 FURTHER_FAULT: Final = 1.5
 """A quantity that has not led a change yet is a further fault if it takes the score to this multiple of the peak."""
+RECOVERY_SHARE: Final = 1 / 8
+"""Of the long window. After running normally for so long, the same fault is another alarm."""
 MAX_PENDING: Final = 64
 _NONE: Final = States()
 
@@ -42,6 +44,8 @@ class Status(NamedTuple):
     doubled_in: float = 0.0
     is_masked: bool = False
     """Whether the long window is not believed, because it still holds a fault that is over."""
+    has_recovered: bool = False
+    """Whether a machine with a cycle has run normally for a good part of one since its last sudden change ended."""
     recent: States = States()
     layer: int | None = 0
     """Where the recent baseline takes the window, if at all."""
@@ -74,6 +78,7 @@ class Memory(Struct):
     """Those of the present day."""
     score: float = 0.0
     masked_windows: int = 0
+    recovery_windows: int = 0
     sudden: _Change | None = None
     standing: list[_Change] = []
     recent: RecentBaseline = field(default_factory=RecentBaseline)
@@ -116,7 +121,8 @@ class MachineChanges:
             memory.slow.measure_anew()
         memory.learned, self._threshold, self._conditions = learned, threshold, conditions
         self._day = 0 if is_learning else ceil(learned.day_rows / windowing.step)
-        self._long_windows = ceil((learned.long_rows + windowing.length) / windowing.step)
+        self._long_windows = ceil((1.02 * learned.long_rows + windowing.length) / windowing.step) + 1  # its buckets lag
+        self._recovery_windows = ceil(RECOVERY_SHARE * learned.long_rows / windowing.step)
         self._settling_windows = ceil(2 * windowing.length / windowing.step)
         if not self._day:
             memory.standing, memory.recent, memory.slow, memory.windows = [], RecentBaseline(), SlowChange(), 0
@@ -168,9 +174,11 @@ class MachineChanges:
                 by_baseline[id(states)] = states, np.minimum(learned, scores)
             return by_baseline[id(states)][1]
 
-        status = self.status
+        status, memory = self.status, self._memory
         marks = [(0, status)]
-        is_idle = not (status.sudden or status.standing or status.is_masked or self._memory.slow.is_due)
+        is_idle = not (
+            status.sudden or status.standing or status.is_masked or memory.recovery_windows or memory.slow.is_due
+        )
         if not (is_idle and scores_in(status.recent).max() <= begins_above):
             for place, (time, state) in enumerate(zip(times.tolist(), views[:, 0, 0].tolist(), strict=True)):
                 if self._step(time, state >= 0, leaders[place], begins_above, scores_in, place):
@@ -195,7 +203,8 @@ class MachineChanges:
     ) -> bool:
         """Take one window, and return whether the status has changed."""
         memory, clears_below = self._memory, self._clears_below
-        was, self._clears_below = (memory.sudden, len(memory.standing), memory.masked_windows > 0), CLEAR_RATIO
+        was, self._clears_below = self._essentials(), CLEAR_RATIO
+        memory.recovery_windows -= bool(memory.recovery_windows and is_running and not memory.sudden)
         short, long = scores_in(memory.recent.states)[place].tolist()
         memory.masked_windows = max(0, memory.masked_windows - 1) if long >= CLEAR_RATIO else 0
         long *= not memory.masked_windows
@@ -207,7 +216,8 @@ class MachineChanges:
             # Only the long window says anything while a faulty machine rests.
             if old_short < clears_below and (is_long_back or (is_running and not sudden.is_long)):
                 memory.sudden = None
-                memory.masked_windows = memory.masked_windows if is_long_back else self._long_windows
+                memory.masked_windows = self._long_windows * (old_long >= clears_below)
+                memory.recovery_windows = self._recovery_windows
                 memory.recent.go_back(sudden.id, sudden.before)
                 short, long = old_short, 0.0
             elif self._day and (max(short, long) < CLEAR_RATIO or self._is_further(sudden, short, is_running, leader)):
@@ -230,8 +240,17 @@ class MachineChanges:
         is_far = memory.slow.is_due and scores_in(_NONE)[place, : 2 - bool(memory.masked_windows)].max() > 1
         if is_far and not (memory.sudden or memory.standing):
             memory.slow.begin(self._new_id(time), time)
-            return True
-        return memory.sudden is not was[0] or (len(memory.standing), memory.masked_windows > 0) != was[1:]
+        return self._essentials() != was
+
+    def _essentials(self) -> tuple[int, ...]:
+        memory = self._memory
+        return (
+            memory.last_id,
+            not memory.sudden,
+            len(memory.standing),
+            not memory.masked_windows,
+            not memory.recovery_windows,
+        )
 
     def _is_further(self, change: _Change, score: float, is_running: bool, leader: str) -> bool:
         """Whether another fault has come on top of one that the recent baseline has not taken in yet."""
@@ -281,6 +300,7 @@ class MachineChanges:
             memory.slow.id,
             memory.slow.doubled_in,
             memory.masked_windows > 0,
+            bool(memory.learned and memory.learned.long_rows and not memory.recovery_windows),
             memory.recent.states,
             None if sudden and sudden.parts < UNLEARNED_PARTS else memory.recent.layer,
         )
