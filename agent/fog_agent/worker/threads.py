@@ -605,6 +605,7 @@ class Worker:
             fetch_sample,
             getattr(backend, "sessions", {}),
             self.core.reads_only_sensors,
+            has_sources=bool(inputs),
         )
         if self.monitor.is_enabled:
             self.monitor.start()

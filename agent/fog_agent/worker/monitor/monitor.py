@@ -85,8 +85,9 @@ class Monitor:
         fetch_sample: FetchSample,
         sessions: Mapping[int, ModelSession],
         has_only_sensors: bool = False,
+        has_sources: bool = False,
     ) -> None:
-        self._has_only_sensors = has_only_sensors
+        self._has_only_sensors, self._has_sources = has_only_sensors, has_sources
         self._may_tick_slowly = False
         self._sampled_at = 0.0
         self._setup = setup
@@ -286,8 +287,8 @@ class Monitor:
         return served_versions, deployment
 
     def _measures_drift(self, version: int) -> bool:
-        """A baseline of readings raises slow alarms of its own."""
-        session = self._sessions.get(version)
+        """A baseline of a source's readings raises slow alarms of its own."""
+        session = self._sessions.get(version) if self._has_sources else None
         return session is None or not session.signature.baselines or bool(session.signature.accepted_image)
 
     def _capture_rows(

@@ -214,11 +214,13 @@ def test_the_drift_reference_survives_a_restart_and_a_rollback(tmp_path):
     assert node.state().drift.feature == "input[3]"
 
 
-def test_a_baseline_of_readings_measures_no_drift(tmp_path):
+@pytest.mark.parametrize("has_sources", [True, False])
+def test_a_baseline_of_readings_measures_drift_only_if_it_has_no_source(tmp_path, has_sources):
     node = MonitoredNode(tmp_path, models=())
+    node.monitor._has_sources = has_sources
     node.sessions[1] = SimpleNamespace(signature=replace(SIGNATURE, baselines=Baselines()))
     node.answer(ROWS)
-    assert node.state().drift is None and not (tmp_path / "jobs/s/drift.json").exists()
+    assert (node.state().drift is None) == (not (tmp_path / "jobs/s/drift.json").exists()) == has_sources
 
 
 def test_an_acceptance_is_carried_out_once_and_only_by_a_loaded_version(tmp_path):
