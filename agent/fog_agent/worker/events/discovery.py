@@ -68,6 +68,7 @@ _CAUSE: Final = _Entity(
     ),
     {},
 )
+_REASON: Final = _Entity("sensor", "reason", "Reason", _CAUSE.value_template.replace("cause", "answer_reason"), {})
 _CLASS: Final = _Entity(
     "sensor",
     "class",
@@ -115,7 +116,7 @@ def _answer_entities(signature: Signature, outputs: Mapping[str, Any], count_cla
     if is_anomaly_detector(signature):
         entities = [_ANOMALY, _number("score")]
         if signature.baselines:  # other models get these if their answers have them
-            entities += [_number("threshold"), *[_CAUSE] * bool(signature.windows)]
+            entities += [_number("threshold"), *[_CAUSE, _REASON] * bool(signature.windows)]
         shown = {entity.object_id for entity in entities}
         return entities + _value_entities({name: value for name, value in outputs.items() if name not in shown})
     if signature.classes:

@@ -106,7 +106,8 @@ def caveats(answer: Answer) -> dict[str, bool]:
 def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
     """Return the fields of the worst answer, and among equals those of the newest."""
     shown = max(reversed([*current.values()]), key=_gravity)
-    return {"answer_time": iso_time(shown.time), **shown.fields}
+    reason = {"answer_reason": shown.fields["reason"]} if "reason" in shown.fields else {}  # a status has its own
+    return {"answer_time": iso_time(shown.time), **reason, **shown.fields}
 
 
 def _gravity(answer: Answer) -> tuple[bool, bool, bool]:

@@ -21,6 +21,7 @@ from support.watched_fleet import PUMP_MODEL
 TOPICS = Topics(publish_under="a", discovery_prefix="ha", fleet="f", node="n", model="m", source="s")
 NORMAL, ANOMALY = {"anomaly": False, "cause": "", "learned": True}, {"anomaly": True, "cause": "flow", "learned": True}
 PROVISIONAL, PARTIAL, UNLEARNED = {"provisional": True}, {"partial": True}, {"learned": False}
+SLOW = ANOMALY | {"reason": "slow", "alarms": 1, "ratio": 0.7}
 SIGNALS = [
     ([NORMAL], "ok"),
     ([NORMAL | {"learned": None}], "ok"),
@@ -30,6 +31,7 @@ SIGNALS = [
     ([ANOMALY | PROVISIONAL | PARTIAL], "unknown"),
     ([NORMAL | PARTIAL], "unknown"),
     ([NORMAL | UNLEARNED], "unknown"),
+    ([SLOW, NORMAL], "alarm"),
     ([ANOMALY | PARTIAL], "alarm"),
     ([ANOMALY | UNLEARNED], "alarm"),
     ([NORMAL | PARTIAL, NORMAL], "unknown"),
@@ -65,6 +67,11 @@ def rendered(entity, key, answers):
 def test_the_entities_of_home_assistant(answers, signal):
     states = [rendered(entity, "value_template", answers) for entity in ("anomaly", "cause")]
     assert states == {"ok": ["OFF", "-"], "alarm": ["ON", "flow"], "unknown": ["None", "None"]}[signal]
+
+
+def test_the_reason_of_an_alarm_has_an_entity_although_the_status_has_a_reason_of_its_own():
+    answers = [NORMAL | {"reason": None}, SLOW, NORMAL | PARTIAL]
+    assert [rendered("reason", "value_template", [each]) for each in answers] == ["-", "slow", "None"]
 
 
 @pytest.mark.parametrize("flag", ["provisional", "partial", "silenced"])
