@@ -15,7 +15,7 @@ from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.alarms.service import AlarmService
-from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.messages import Answer, Judgement
 from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
@@ -69,7 +69,8 @@ class Pumps:
             window = InferTensor("input", "FP64", (1, 2, 4), np.repeat([20.0, flow], 4).tobytes())
             cause = {"quantity": self.cause, "measure": "level", "window": "short", "value": flow, "usual": 54.0}
             self.events[name] = {"series": name, "score": score, "anomaly": score > 1, "causes": [cause]}
-            answer = Answer("id", now, now, 1, self.events[name])
+            views = np.array([[1, score, 20, score + np.sin(now), 1, 1], [2, 0, *[np.nan] * 4]])
+            answer = Answer("id", now, now, 1, self.events[name], judgement=Judgement(views))
             self.sensitivity.apply(answer, PUMP_MODEL)
             example = Example(now, now, (window,), {"series": name}, spans_restart=self.spans_restart)
             self.on_answers([example._replace(is_partial=self.is_partial)], [answer], PUMP_MODEL)
@@ -81,7 +82,7 @@ def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site=
     sources = {"pump": SourceConfig(mqtt=SensorTopics(broker="plant", topic="hall/{machine}"))}
     keys = {"sources": sources, "alarms": AlarmPolicy(), **keys}
     setup = WorkerSetup(node, site, "edge", "main", BrokerConfig("127.0.0.1"), str(folder), job, incarnation, **keys)
-    pumps.sensitivity = Sensitivity()
+    pumps.sensitivity = Sensitivity(folder / "jobs" / job / "sources/pump")
     return AlarmService(setup, "m", Plan(), {"pump": pumps}, send, now)
 
 
@@ -92,7 +93,7 @@ class WatchingNode:
         self.node, self.folder, self.pumps = node, folder, Pumps(*machines)
         self.wall_error_s = self.booted_at = 0.0
         self.service = self.files = self._core = self._worker = None
-        self._was_connected = False
+        self._was_connected = self.stops_cleanly = False
         self.setup_keys = {}
         folder.mkdir()
 
@@ -112,6 +113,9 @@ class WatchingNode:
         node.world.kernel.after(TICK_S, self.tick)
         worker = self.serving_worker() if node.alive else None
         if worker is not self._worker:
+            if self.service and self.stops_cleanly:
+                self.pumps.sensitivity.memories.close()
+                self.service._save(self.now, is_last=True)
             self._worker, self.service = worker, None
         if not node.alive:
             return

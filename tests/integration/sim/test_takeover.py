@@ -11,13 +11,17 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.alarms.handovers import HeldHandovers
+from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.wire.api.requests import CloseAlarms, ListMachines
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.serving.alarms import MAX_HANDOVER_BYTES
 from fog_coordinator.placement.eligible import is_available
 from fog_sim.faults import Fault, Schedule, random_schedule
+from support import watched_fleet
 from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW
 from support.takeover_fleet import NODES, WINDOW_S, SharedLearningWorld, TakeoverWorld
+from support.watched_fleet import PUMP_MODEL
 
 QUIET = 0.1
 FAULTS = ("kill_worker", "kill_agent", "power_loss", "stop", "cut", "black_hole", "half_open", "drain")
@@ -300,6 +304,33 @@ def test_a_machine_is_recorded_once_and_each_nodes_verdict_keeps_what_the_other_
     assert [world.run_pumps(40, a=mode) for mode in ({"speed": 2.0}, FAST, SLOW, CLOG)] == [set(), set(), set(), {"a"}]
 
 
+def test_what_stands_stays_one_alarm_through_restarts_and_takeovers_and_so_does_its_release(monkeypatch, tmp_path):
+    monkeypatch.setattr(watched_fleet, "PUMP_MODEL", replace(PUMP_MODEL, baselines=Baselines(day_rows=42)))
+    world, said, apply = TakeoverWorld(monkeypatch, tmp_path, "a"), set(), Sensitivity.apply
+    monkeypatch.setattr(Sensitivity, "apply", lambda *all: (apply(*all), said.add(all[1].fields["anomaly"])))
+
+    def run(score, seconds):
+        world.plant["a"] = score
+        world.wait(seconds)
+        return [(each.count, each.ended_at is None) for each in of_machines(world)]
+
+    assert run(5.0, 130) == [(1, True)]
+    said.clear()
+    for fault, seconds in [("kill_agent", 4), ("kill_worker", 0), ("power_loss", 50)]:
+        world.watching[holder := world.holders()["a"]].stops_cleanly = fault == "kill_agent"
+        world.inject_fault(fault, holder, seconds)
+        assert run(5.0, 40) == [(1, True)] and world.states() == {"a": "alarm"}
+        assert (world.holders()["a"] == holder) == (fault != "power_loss")
+    assert run(90.0, 6) == [(1, True), (1, True)] and run(5.0, 30) == [(1, True), (1, False)] and said == {True}
+    assert [title for title in world.told if title.endswith("/a")] == [f"Alarm {n}: {world.site}/a" for n in (1, 2)]
+
+    world.request("alarms.release", alarms=[1])
+    assert run(5.0, 30) == [(1, False)] * 2
+    said.clear()
+    world.inject_fault("power_loss", world.holders()["a"], 1000)
+    assert run(5.0, 50) == [(1, False)] * 2 and said == {False} and world.states() == {"a": "normal"}
+
+
 def test_a_metered_node_gets_the_newest_version_when_it_takes_a_machine_over(monkeypatch, tmp_path):
     world = SharedLearningWorld(monkeypatch, tmp_path).learned()
     first = node_of(world, "a")
@@ -378,7 +409,7 @@ def test_a_handover_waits_on_the_other_nodes_through_restarts_and_travels_only_w
     monkeypatch.setattr(HeldHandovers, "take", lambda self, got, *rest: (carried.extend(got), take(self, got, *rest)))
 
     def offer(node, **handovers):
-        world.watching[node].pumps.sensitivity.handovers = handovers
+        world.watching[node].pumps.sensitivity.memories.handovers = handovers
         world.wait(30)
 
     def held(machine):

@@ -161,12 +161,15 @@ class Episodes:
                 live.move("end", ended_at=at)
             elif live.phase == "interrupted":
                 live.move("confirm")
+            elif live.phase == "ended" and change in kinds and not live.is_outdated:  # its machine was unlisted
+                live.move("recur", ended_at=None)
         growth = None
         for change, kind in kinds.items():
             if is_new := change not in by_change:
                 by_change[change] = self._add(at, kind)
                 by_change[change].move("confirm", change=change, reason=trend * (kind == "slow"))
-            if is_new or (change == max(kinds) and not status.sudden and by_change[change].phase != "ended"):
+            shows = change == max(kinds) and not status.sudden and (finding.ratio or inf) > 1  # not while it rests
+            if is_new or (shows and by_change[change].phase != "ended"):
                 growth = self._grow(at, by_change[change], is_new, finding, span_s)
         return growth
 

@@ -40,11 +40,11 @@ class _Copies(Struct):
 
     @property
     def has_unsaved_edge(self) -> bool:
-        """Whether it has begun, recurred or ended since it was saved. One that was taken over may also leave the deadband."""
+        """Whether it has begun, recurred, come to stand or ended since it was saved, or has left the deadband."""
         saved, episode = self.saved, self.numbered
         if not saved or (saved.peak or 0.0) <= 1 < (episode.peak or 0.0):
             return True
-        return (saved.count, saved.ended_at) != (episode.count, episode.ended_at)
+        return (saved.count, saved.ended_at, saved.change) != (episode.count, episode.ended_at, episode.change)
 
     def has_unsaved_evidence(self, at: float) -> bool:
         """It is saved less often as the alarm grows older, so that a power cut loses at most its last third."""

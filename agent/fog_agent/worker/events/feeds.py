@@ -16,6 +16,7 @@ from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.sources.opening import open_source
 from fog_agent.worker.events.blind_spots import KnownMachines
 from fog_agent.worker.events.feed import Feed, FeedPlan
+from fog_agent.worker.events.machine_memories import prune_memories
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.http.worker_interface import InferenceWorker
@@ -120,6 +121,7 @@ def _source_file(setup: WorkerSetup, source: str) -> Path | None:
         return file
     with suppress(OSError):
         file.unlink()
+    prune_memories(file, keep=0)
     return None
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +15,6 @@ from msgspec.structs import replace
 
 from fog_agent.sources.source_file import SourceFile
 from fog_agent.worker.events.changes import MAX_SERIES
-from fog_common.grouping import drop_oldest
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.sums.baseline.changes.machine import MachineChanges, Memory
 
@@ -26,7 +26,17 @@ class _Machine:
     handover: bytes = b""
     """The latest that another node has offered."""
     saved_revision: int = 0
+    saved_sudden: int = 0
+    """Its end is saved at once, or a restart would bring it back."""
     offered: object = None
+
+
+def prune_memories(source_file: Path, keep: int) -> None:
+    """Delete the files of all machines but those that were written last."""
+    with suppress(OSError):
+        if len(files := [*source_file.parent.glob(f"{source_file.name}.{'?' * 16}")]) > keep:
+            for file in sorted(files, key=os.path.getmtime, reverse=True)[keep:]:
+                file.unlink()
 
 
 class MachineMemories:
@@ -36,6 +46,8 @@ class MachineMemories:
         self.handovers: Mapping[str, bytes] = {}
         self._source_file = source_file
         self._machines: dict[str, _Machine] = {}
+        """The one that has answered last comes last."""
+        self._forgotten: Set[str] = set()
         self._columns: tuple[tuple[str, ...], tuple[int, ...]] = ((), ())
 
     def changes_of(self, series: str, signature: Signature, handover: bytes) -> MachineChanges:
@@ -43,10 +55,13 @@ class MachineMemories:
         assert signature.baselines
         if (columns := (signature.features, signature.baselines.conditions)) != self._columns:
             self._columns, self._machines, self.handovers = columns, {}, {}
-        if (machine := self._machines.get(series)) is None:
+        if (machine := self._machines.pop(series, None)) is None:
             file = self._file(series)
-            machine = self._machines[series] = _Machine(MachineChanges(self._decode(file and file.read())), file)
-            drop_oldest(self._machines, keep=MAX_SERIES)
+            changes = MachineChanges(self._decode(file and file.read()))
+            machine = _Machine(changes, file, saved_sudden=changes.status.sudden)
+            if len(self._machines) >= MAX_SERIES:
+                self._drop(next(iter(self._machines)))
+        self._machines[series] = machine
         if handover is not machine.handover:
             machine.handover, own = handover, machine.changes.memory
             if (offered := self._decode(handover)) and (offered.time > own.time or offered.recent.day > own.recent.day):
@@ -56,22 +71,32 @@ class MachineMemories:
     def save(self, series: str) -> None:
         """Store and offer what has changed, which is a few times a day."""
         machine = self._machines[series]
-        if machine.saved_revision != machine.changes.revision:
+        status = machine.changes.status
+        if machine.saved_revision != machine.changes.revision or machine.saved_sudden not in (0, status.sudden):
             self._write(machine)
-            memory, status = machine.changes.memory, machine.changes.status
-            if (news := (memory.recent.day, status.recent, status.standing, status.slow)) != machine.offered:
+            memory = machine.changes.memory
+            news = memory.recent.day, status.recent, status.sudden, status.standing, status.slow
+            if news != machine.offered:
                 machine.offered = news
                 summary = self._encode(replace(memory, recent=memory.recent.summary()))
                 self.handovers = {**self.handovers, series: summary}
 
     def close(self) -> None:
         for machine in self._machines.values():
-            self._write(machine)
+            if machine.changes.memory.windows or machine.changes.status.sudden:  # else all is saved
+                self._write(machine)
 
-    def forget(self, names: Iterable[str]) -> None:
-        for series in self._machines.keys() & names:
-            if file := self._machines.pop(series).file:
+    def forget(self, names: Set[str]) -> None:
+        """Take all that are forgotten at present."""
+        for series in names - self._forgotten:
+            self._drop(series)
+            if file := self._file(series):
                 file.remove()
+        self._forgotten = names
+
+    def _drop(self, series: str) -> None:
+        self._machines.pop(series, None)
+        if series in self.handovers:
             self.handovers = {name: each for name, each in self.handovers.items() if name != series}
 
     def _file(self, series: str) -> SourceFile | None:
@@ -80,8 +105,10 @@ class MachineMemories:
         return SourceFile(path.with_name(f"{path.name}.{blake3(ascii(series).encode()).hexdigest(8)}"), "recent")
 
     def _write(self, machine: _Machine) -> None:
-        machine.saved_revision = machine.changes.revision
-        if machine.file:
+        machine.saved_revision, machine.saved_sudden = machine.changes.revision, machine.changes.status.sudden
+        if machine.file and self._source_file:
+            if not os.path.exists(machine.file.path):
+                prune_memories(self._source_file, keep=MAX_SERIES - 1)
             machine.file.write(self._encode(machine.changes.memory))
 
     def _encode(self, memory: Memory) -> bytes:

@@ -98,5 +98,6 @@ class Sensitivity:
         )
         judge_answer(fields, signature, status, float(ratios[0]), judgement.views)
         judgement.status, judgement.release = status, changes.release
-        fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""
+        shows = fields["anomaly"] and ratios[0] >= CLEAR_RATIO  # not while a faulty machine rests
+        fields["cause"] = cause_text(fields["causes"][0]) if shows and fields["causes"] else ""
         self.memories.save(series)

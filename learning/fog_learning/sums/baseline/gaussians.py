@@ -118,7 +118,7 @@ class BlockGaussian:
             offsets = (self._shift + own_mean * self._scale - mean) * (counts > 0)
             products = covariance * np.outer(self._scale, self._scale) + np.outer(offsets, offsets)
             total += counts.max() * float((products @ whitening * whitening).sum())
-        return max(0.0, total / self.windows)
+        return max(0.0, float(total) / self.windows)
 
     def _without(self, sums: Array) -> tuple[Array, Array]:
         total = self._sums.sum(0)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import groupby, pairwise
-from math import ceil, inf
+from math import ceil, inf, isfinite
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -87,7 +87,8 @@ class Memory(Struct):
     def fits(self, quantities: int) -> bool:
         baselines = (self.recent.states, *(each.before for each in (*self.standing, self.sudden) if each))
         parts = (*self.recent.blocks, *(state for each in baselines for state in (*each.short, *each.long)))
-        return len(self.standing) <= MAX_STANDING and all(each.fits(quantities) for each in parts)
+        is_finite = isfinite(self.time + self.score) and self.slow.is_finite
+        return is_finite and len(self.standing) <= MAX_STANDING and all(each.fits(quantities) for each in parts)
 
 
 class MachineChanges:
@@ -123,9 +124,15 @@ class MachineChanges:
         self._day = 0 if is_learning else ceil(learned.day_rows / windowing.step)
         self._long_windows = ceil((1.02 * learned.long_rows + windowing.length) / windowing.step) + 1  # its buckets lag
         self._recovery_windows = ceil(RECOVERY_SHARE * learned.long_rows / windowing.step)
+        self._has_long_window = bool(learned.long_rows)
         self._settling_windows = ceil(2 * windowing.length / windowing.step)
         if not self._day:
-            memory.standing, memory.recent, memory.slow, memory.windows = [], RecentBaseline(), SlowChange(), 0
+            self.revision += bool(memory.recent.blocks or memory.standing)
+            # The days go on counting, so that an older handover stays older.
+            memory.standing, memory.recent, memory.slow = [], RecentBaseline(day=memory.recent.day), SlowChange()
+            memory.windows = 0
+            if memory.sudden:
+                memory.sudden.before = States()
         self.status = self._status()
 
     def release(self, ids: Collection[int]) -> None:
@@ -180,8 +187,9 @@ class MachineChanges:
             status.sudden or status.standing or status.is_masked or memory.recovery_windows or memory.slow.is_due
         )
         if not (is_idle and scores_in(status.recent).max() <= begins_above):
+            is_partial = (np.isnan(views[:, 1, 2:]).all(1) & self._has_long_window).tolist()
             for place, (time, state) in enumerate(zip(times.tolist(), views[:, 0, 0].tolist(), strict=True)):
-                if self._step(time, state >= 0, leaders[place], begins_above, scores_in, place):
+                if self._step(time, state >= 0, is_partial[place], leaders[place], begins_above, scores_in, place):
                     self.status = self._status()
                     self.revision += self.status[1:3] != marks[-1][1][1:3]  # what stands
                     marks.append((place, self.status))
@@ -196,6 +204,7 @@ class MachineChanges:
         self,
         time: float,
         is_running: bool,
+        is_partial: bool,
         leader: str,
         begins_above: float,
         scores_in: Callable[[States], Array],
@@ -228,12 +237,11 @@ class MachineChanges:
                 sudden.is_long &= short <= 1
         if memory.sudden is None and max(short, long) > begins_above:
             memory.sudden = _Change(self._new_id(time), memory.recent.states, short <= begins_above)
-        for number, change in enumerate(memory.standing if is_running and not memory.sudden else ()):
-            change.back_windows = (change.back_windows + 1) * (
-                max(scores_in(change.before)[place].tolist()) < CLEAR_RATIO
-            )
+        for number, change in enumerate(memory.standing if is_running else ()):
+            is_back = max(scores_in(change.before)[place].tolist()) < CLEAR_RATIO
+            change.back_windows = (change.back_windows + 1) * (is_back and not (is_partial and change.is_long))
             if change.back_windows >= BACK_WINDOWS:
-                del memory.standing[number:]
+                memory.sudden, memory.standing = None, memory.standing[:number]
                 memory.recent.go_back(change.id, change.before)
                 memory.slow.measure_anew()
                 break

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from math import exp, inf
+from math import exp, inf, isfinite
 from statistics import median
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 
+from fog_common.wire.serving.alarms import ChangeId
 from fog_learning.array_type import Array
 from fog_learning.sums.baseline.changes.recent import DAYS
 
@@ -31,7 +32,7 @@ class _Course(Struct, array_like=True):
 
 
 class SlowChange(Struct):
-    id: int = 0
+    id: ChangeId = 0
     """It is 0 unless one stands. Each doubling is another change."""
     distance: float = 0.0
     limit: float = FIRST_LIMIT
@@ -40,6 +41,11 @@ class SlowChange(Struct):
     courses: dict[float, _Course] = {}
     lows: list[tuple[float, float]] = []
     """Each distance that has not been undercut since, with its time."""
+
+    @property
+    def is_finite(self) -> bool:
+        courses = (each.log_sum + sum(each.means) for each in self.courses.values())
+        return isfinite(self.distance + self.limit + self.doubled_in + sum(courses) + sum(map(sum, self.lows)))
 
     def add(self, state: float, scores: Array) -> None:
         course = self.courses.setdefault(state, _Course())
@@ -50,7 +56,7 @@ class SlowChange(Struct):
         for state, course in list(self.courses.items()):
             if 4 * course.count > part_windows:
                 self.courses[state] = _Course(
-                    [*course.means[1 - PARTS :], exp(min(700, course.log_sum / course.count))]
+                    [*course.means[1 - PARTS :], exp(min(230, course.log_sum / course.count))]
                 )
             elif course.idle_parts < DAYS * PARTS:
                 course.idle_parts += 1
