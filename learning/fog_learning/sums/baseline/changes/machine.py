@@ -26,6 +26,8 @@ from fog_learning.sums.baseline.outputs import scores_of
 UNLEARNED_PARTS: Final = 4
 """The recent baseline leaves out about the first half day of each change."""
 MAX_STANDING: Final = 6
+SLIGHT: Final = 1.3
+"""Noise reaches such a score now and then, so it takes two windows in a row to begin a change."""
 BACK_WINDOWS: Final = 2
 FURTHER_FAULT: Final = 1.5
 """A quantity that has not led a change yet is a further fault if it takes the score to this multiple of the peak."""
@@ -60,7 +62,6 @@ class _Change(Struct, array_like=True):
     before: States
     is_long: bool
     """Whether only the long window has seen it."""
-    is_fresh: bool = True
     leaders: set[str] = set()
     peak: float = 0.0
     bad_windows: int = 0
@@ -100,6 +101,7 @@ class MachineChanges:
         self.status = self._status()
         self._threshold = 0.0
         self._clears_below = CLEAR_RATIO
+        self._is_above = False
         self._pending: list[tuple[Status, Array]] = []
 
     @property
@@ -184,7 +186,12 @@ class MachineChanges:
         status, memory = self.status, self._memory
         marks = [(0, status)]
         is_idle = not (
-            status.sudden or status.standing or status.is_masked or memory.recovery_windows or memory.slow.is_due
+            status.sudden
+            or status.standing
+            or status.is_masked
+            or self._is_above
+            or memory.recovery_windows
+            or memory.slow.is_due
         )
         if not (is_idle and scores_in(status.recent).max() <= begins_above):
             is_partial = (np.isnan(views[:, 1, 2:]).all(1) & self._has_long_window).tolist()
@@ -219,8 +226,6 @@ class MachineChanges:
         long *= not memory.masked_windows
         if sudden := memory.sudden:
             old_short, old_long = scores_in(sudden.before)[place].tolist()
-            if sudden.is_fresh:  # a lone window above the threshold does not open the deadband
-                sudden.is_fresh, clears_below = False, max(clears_below, min(1.0, begins_above))
             is_long_back = old_long < clears_below or memory.masked_windows > 0
             # Only the long window says anything while a faulty machine rests.
             if old_short < clears_below and (is_long_back or (is_running and not sudden.is_long)):
@@ -235,7 +240,8 @@ class MachineChanges:
                 del memory.standing[1 : 1 + (len(memory.standing) > MAX_STANDING)]
             else:
                 sudden.is_long &= short <= 1
-        if memory.sudden is None and max(short, long) > begins_above:
+        was_above, self._is_above = self._is_above, max(short, long) > begins_above
+        if memory.sudden is None and self._is_above and (was_above or begins_above != 1 or max(short, long) > SLIGHT):
             memory.sudden = _Change(self._new_id(time), memory.recent.states, short <= begins_above)
         for number, change in enumerate(memory.standing if is_running else ()):
             is_back = max(scores_in(change.before)[place].tolist()) < CLEAR_RATIO
