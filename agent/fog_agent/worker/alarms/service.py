@@ -113,7 +113,6 @@ class AlarmService:
             self._handovers.restore()
         self._apply(now)
         for name, feed in feeds.items():
-            feed.sensitivity.place = self._rules[name].place
             feed.on_answers = partial(self._follow, name)
 
     def start(self) -> None:

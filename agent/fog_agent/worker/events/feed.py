@@ -32,7 +32,7 @@ from fog_agent.worker.events.messages import Judgement, object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.roles import SourceRoles
-from fog_agent.worker.events.sensitivity import Sensitivity
+from fog_agent.worker.events.sensitivity import Sensitivity, judgements_of
 from fog_agent.worker.events.status import REPEAT_STATUS_S, STARTING
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.op_threads import InlineRunner
@@ -40,7 +40,6 @@ from fog_agent.worker.ticks import next_tick
 from fog_common.errors import ConfigError
 from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
-from fog_common.wire.data.baselines import VIEWS_OUTPUT
 from fog_common.wire.data.examples import MAX_EVENTS
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import (
@@ -55,7 +54,6 @@ from fog_common.wire.serving.sources import (
 )
 from fog_common.wire.serving.takeover import RoleState
 from fog_common.wire.text import printable
-from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
@@ -625,16 +623,14 @@ def _answers_of(
     else:
         outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
         rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
-    views = next(
-        (tensor_array(each) for each in reply.outputs if signature.baselines and each.name == VIEWS_OUTPUT), None
-    )
+    judgements = judgements_of(reply.outputs) if signature.baselines and signature.windows else [None] * len(examples)
     return [
         _answer_of(
             request_id if len(examples) == 1 else row_id(request_id, row),
             example,
             reply.version,
             fields | warning_field,
-            None if views is None else Judgement(views[row]),
+            judgements[row],
         )
         for row, (example, fields) in enumerate(zip(examples, rows, strict=True))
     ]

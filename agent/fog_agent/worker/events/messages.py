@@ -28,9 +28,10 @@ _MACHINE_IN_EVENT: Final = re.compile(rb'"source":"[\w-]+","machine":("(?:[^"\\]
 
 @dataclass(slots=True)
 class Judgement:
-    """What no event shows of an answer. `Sensitivity` fills in all but the `views`, which are the graph's."""
+    """What no event shows of an answer. `Sensitivity` fills in all but the first two, which are the graph's."""
 
     views: Array
+    machine_number: int = 0
     status: Status | None = None
     release: Callable[[Collection[int]], None] | None = None
     """Ends changes of the answer's machine. Only the feed's thread may call it."""

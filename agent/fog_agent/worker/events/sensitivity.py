@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -12,10 +12,13 @@ import numpy as np
 
 from fog_agent.worker.events.machine_memories import MachineMemories
 from fog_agent.worker.events.messages import Answer, Judgement
-from fog_common.wire.data.baselines import Baselines, MachinePlace
+from fog_common.wire.data.anomalies import SCORE_OUTPUT
+from fog_common.wire.data.baselines import MACHINE_OUTPUT, VIEWS_OUTPUT, Baselines
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.baseline_answers import cause_text
 from fog_learning.serving.inference.judged_answers import judge_answer, views_of_scores
+from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.sums.baseline.changes.machine import MachineChanges
 from fog_learning.sums.baseline.changes.slow import CLEAR_RATIO
 
@@ -38,6 +41,13 @@ SURE_RATIO: Final = 4.0
 """A slighter anomaly may come from bridging the gap of a restart."""
 
 
+def judgements_of(outputs: InferTensors) -> Sequence[Judgement | None]:
+    """Return one for each row that a `baseline` of readings has answered."""
+    arrays = {each.name: tensor_array(each) for each in outputs}
+    views = arrays[VIEWS_OUTPUT] if VIEWS_OUTPUT in arrays else views_of_scores(arrays[SCORE_OUTPUT])
+    return [*map(Judgement, views, arrays[MACHINE_OUTPUT].tolist())]
+
+
 class Sensitivity:
     """Another thread may replace `by_series` and `learned_thresholds`."""
 
@@ -46,7 +56,6 @@ class Sensitivity:
         self.learned_thresholds: Mapping[int, float] = {}
         """By version."""
         self.memories = MachineMemories(source_file)
-        self.place = MachinePlace()
         self._applied: WeakKeyDictionary[MachineChanges, tuple[Baselines, SeriesSettings]] = WeakKeyDictionary()
 
     @property
@@ -82,13 +91,13 @@ class Sensitivity:
     def _judge(self, answer: Answer, signature: Signature, settings: SeriesSettings, begins_above: float) -> None:
         fields, baselines, series = answer.fields, signature.baselines, answer.fields.get("series", "")
         assert baselines and signature.windows
+        judgement = answer.judgement or Judgement(views_of_scores(np.array([fields["score"]], float))[0])
         changes = self.memories.changes_of(series, signature, settings.handover)
         if (baselines, settings) != self._applied.get(changes):
             self._applied[changes] = baselines, settings
-            learned = baselines.machine(self.place.number_in(baselines, series))
+            learned = baselines.machine(judgement.machine_number)
             changes.use(learned, signature.windows, baselines.conditions, settings.threshold, settings.is_learning)
             changes.release(settings.released)
-        judgement = answer.judgement or Judgement(views_of_scores(np.array([fields["score"]], float))[0])
         leaders = [cause["quantity"] for cause in fields["causes"]] or [""]
         ((status, ratios),) = changes.follow(
             np.array([answer.time]),
