@@ -162,7 +162,7 @@ def _notes(replays: Sequence[SeriesReplay], signature: Signature) -> Iterator[st
         names = (
             printable(f"{each.series.group} {name} from {time}".lstrip())
             for each in replays
-            for name, time in each.first_missing.items()
+            for name, time in sorted(each.first_missing.items())
         )
         yield (
             f"a value is missing in {incomplete} of the rows ({format_list([*names], 3)}), and each such row leaves a "
