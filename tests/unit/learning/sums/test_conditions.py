@@ -3,6 +3,7 @@
 import shlex
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fog_common.errors import ConfigError, FogError
@@ -76,6 +77,14 @@ def test_a_node_refuses(tmp_path, conditions, error):
     pump(100).to_csv(file := tmp_path / "log.csv", index=False)
     (problem,) = BaselineBackend(job_with(conditions=conditions), {"t": 0}, 1, {"log": str(file)}).preflight()
     assert error in problem
+
+
+def test_a_machine_that_has_only_conditions_is_refused(tmp_path):
+    mast = in_weather(100)[["time", "ambient"]].assign(machine="mast")
+    pd.concat([in_weather(100).assign(machine="pump"), mast]).to_csv(file := tmp_path / "log.csv", index=False)
+    job = job_with(conditions=["ambient"], windows=WINDOWS | {"group": "machine"})
+    (problem,) = BaselineBackend(job, {"t": 0}, 1, {"log": str(file)}).preflight()
+    assert "nothing else is measured on mast" in problem
 
 
 def test_a_condition_that_no_machine_has_is_refused(tmp_path):

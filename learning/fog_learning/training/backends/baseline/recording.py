@@ -98,7 +98,13 @@ class NodeMachines:
                     f"no machine has {MIN_WINDOWS} complete windows; record for longer, or lower data.windows.length"
                 )
             )
-
+        watched = {*range(len(self._features))} - {*conditions}
+        if conditions and (idle := sorted(name for name, fit in self.fits.items() if watched <= {*fit.lacks})):
+            raise DataError(
+                f"data.conditions: nothing else is measured on {format_list(idle)}, so nothing is left to watch; "
+                "remove those rows, or name fewer conditions",
+                "data.conditions: a machine has nothing else, so nothing is left to watch",
+            )
         if job.data.conditions is UNSET and (proposal := proposal_text(self._features, self._explaining())):
             self.notes.append(Problem(proposal, unsealed=proposal))
 
