@@ -64,9 +64,7 @@ class DriftAlarms:
         earlier = job.serving.drift_acceptances
         number = max([int(1000 * now), *(sent.acceptance.number + 1 for sent in earlier.values())])
         if nodes:
-            sent = SentAcceptance(
-                DriftAcceptance(number, forget), job.serving.active.version, now + ACCEPTANCE_LIFETIME_S, request
-            )
+            sent = SentAcceptance(DriftAcceptance(number, forget), now + ACCEPTANCE_LIFETIME_S, request)
             kept = {node: each for node, each in earlier.items() if self._fleet.node_table.get(node)}
             job.serving.drift_acceptances = kept | dict.fromkeys(nodes, sent)
             action = "to learn anew what is normal" if forget else "to take the present inputs as normal"

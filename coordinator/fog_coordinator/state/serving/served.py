@@ -51,8 +51,6 @@ class SentAcceptance(Struct, frozen=True):
     """An operator's word to one node that what it sees now is normal."""
 
     acceptance: DriftAcceptance
-    version: NonNegativeInt
-    """The version that answered on the node then."""
     expires_at: Finite
     """From then on the node is no longer told, since it may be seeing something that nobody has looked at."""
     request: tuple[ShortStr, ShortStr]
