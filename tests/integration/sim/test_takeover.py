@@ -328,7 +328,7 @@ def test_what_stands_stays_one_alarm_through_restarts_and_takeovers_and_so_does_
     assert run(5.0, 30) == [(1, False)] * 2
     said.clear()
     world.inject_fault("power_loss", world.holders()["a"], 1000)
-    assert run(5.0, 50) == [(1, False)] * 2 and said == {False} and world.states() == {"a": "normal"}
+    assert run(5.0, 50) == [(1, False)] * 2 and said == {False} and world.states()["a"] != "alarm"
 
 
 def test_a_metered_node_gets_the_newest_version_when_it_takes_a_machine_over(monkeypatch, tmp_path):

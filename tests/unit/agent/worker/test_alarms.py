@@ -294,6 +294,7 @@ def test_a_handover_is_sealed_both_ways_and_leaves_only_if_a_baseline_may(tmp_pa
     identities, pump = Identities(tmp_path, "main"), MachineId("pump", "a")
     identity, keys = identities.issue("node-1", "node"), Keyring.read(identities.issue("coordinator", "coordinator"))
     node, holder = Node(tmp_path, identity=identity, withhold=withhold), Keyring.read(identity).local_holder
+    node.pumps.answer(node.now)
     node.pumps.roles, node.pumps.sensitivity.memories.handovers = SourceRoles({"a": "watch"}), {"a": b"last week"}
     node.run(0.1, 1)
 
