@@ -201,22 +201,29 @@ class SeriesReplay:
         steady, is_after_gap = last_at + steps.cumsum(), np.diff(ends.runs, prepend=last_run) != 0
         self._last_answer = times[-1], steady[-1], ends.runs[-1]
         anomalies, place, alarm, earlier = np.append(np.flatnonzero(is_anomaly), len(times)), -1, None, None
+        flags, numbers, ratios, gaps = (
+            each.tolist() for each in (is_anomaly, batch.numbers, batch.ratios, is_after_gap)
+        )
+        spans: list[Span] = []
         while (place := place + 1) < len(times):
-            if not (is_anomaly[place] or self._episodes.unended() or self._hold.is_changing):
+            if not (flags[place] or self._episodes.unended() or self._hold.is_changing):
                 place = int(anomalies[anomalies.searchsorted(place)])
             if place == len(times):
                 break
-            status, at, ratio = batch.statuses[batch.numbers[place]], steady[place].item(), batch.ratios[place].item()
-            if is_after_gap[place]:
-                self._episodes.interrupt(at - steps[place])
-            is_held = self._hold.follow(bool(status.sudden), steps[place].item())
+            status, ratio = batch.statuses[numbers[place]], ratios[place]
+            if gaps[place]:
+                self._episodes.interrupt(steady.item(place) - steps.item(place))
+            is_held = self._hold.follow(bool(status.sudden), steps.item(place))
             # Most answers of a long alarm only prolong it.
             is_as_before = status is earlier and is_held == bool(status.sudden)
             if not (is_as_before and alarm and alarm.live.is_no_news(ratio, blamed[place]) and alarm.causes.skips()):
-                alarm, earlier = self._take(at, batch, place, is_held, span_s + WATCH_HOLD_S, ends), status
-            for each in self._episodes.unended() if is_anomaly[place] else ():
-                span = self._alarms[each.episode.key].span
-                span.last, span.end = int(ends.rows[place]), float(ends.times[place])
+                alarm, earlier = (
+                    self._take(steady.item(place), batch, place, is_held, span_s + WATCH_HOLD_S, ends),
+                    status,
+                )
+                spans = [self._alarms[each.episode.key].span for each in self._episodes.unended()]
+            for span in spans if flags[place] else ():
+                span.last, span.end = ends.rows.item(place), ends.times.item(place)
             if alarm:
                 alarm.peak = max(alarm.peak, ratio)
 

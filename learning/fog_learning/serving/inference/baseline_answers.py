@@ -97,7 +97,8 @@ def cause_text(cause: Mapping[str, Any], names_conditions: bool = True) -> str:
     verb = "varies by " if cause["measure"] == "spread" else "averages " if cause["window"] == "long" else ""
     *others, last = cause.get("conditions", [""]) if names_conditions else [""]
     given = f" at this {format_list(others, 3)}{' and ' * bool(others)}{last}" if last else ""
-    if given and not verb and numbers[1] > 0 and 0.01 <= abs(share := numbers[0] / numbers[1] - 1) <= 1:
+    has_zero = numbers[1] > 0 and "temp" not in cause["quantity"].lower()  # a share of degrees Celsius says nothing
+    if given and not verb and has_zero and 0.01 <= abs(share := numbers[0] / numbers[1] - 1) <= 1:
         way = "more" if share > 0 else "less"
         return f"{100 * abs(share):.0f} % {way} {cause['quantity']} than{given} ({value}, normally {usual})"
     return (

@@ -98,11 +98,12 @@ class MachineChanges:
     def __init__(self, memory: Memory | None = None) -> None:
         self._memory = memory or Memory()
         self.revision = 0
-        self.status = self._status()
         self._threshold = 0.0
         self._clears_below = CLEAR_RATIO
-        self._is_above = False
+        self._above = 0
+        """How many windows in a row have been unlike both baselines."""
         self._pending: list[tuple[Status, Array]] = []
+        self.status = self._status()
 
     @property
     def memory(self) -> Memory:
@@ -127,7 +128,8 @@ class MachineChanges:
         self._long_windows = ceil((1.02 * learned.long_rows + windowing.length) / windowing.step) + 1  # its buckets lag
         self._recovery_windows = ceil(RECOVERY_SHARE * learned.long_rows / windowing.step)
         self._has_long_window = bool(learned.long_rows)
-        self._settling_windows = ceil(2 * windowing.length / windowing.step)
+        self._step_windows = ceil((windowing.length - 1) / windowing.step)
+        """So many straddle a step. Those of a repair are unlike both baselines, and must begin no change."""
         if not self._day:
             self.revision += bool(memory.recent.blocks or memory.standing)
             # The days go on counting, so that an older handover stays older.
@@ -185,15 +187,10 @@ class MachineChanges:
 
         status, memory = self.status, self._memory
         marks = [(0, status)]
-        is_idle = not (
-            status.sudden
-            or status.standing
-            or status.is_masked
-            or self._is_above
-            or memory.recovery_windows
-            or memory.slow.is_due
-        )
-        if not (is_idle and scores_in(status.recent).max() <= begins_above):
+        is_busy = status.sudden or status.is_masked or self._above or memory.recovery_windows
+        may_end = (each.back_windows or scores_in(each.before).max(1).min() < CLEAR_RATIO for each in memory.standing)
+        may_begin = memory.slow.is_due and not status.standing
+        if is_busy or may_begin or any(may_end) or scores_in(status.recent).max() > begins_above:
             is_partial = (np.isnan(views[:, 1, 2:]).all(1) & self._has_long_window).tolist()
             for place, (time, state) in enumerate(zip(times.tolist(), views[:, 0, 0].tolist(), strict=True)):
                 if self._step(time, state >= 0, is_partial[place], leaders[place], begins_above, scores_in, place):
@@ -240,8 +237,9 @@ class MachineChanges:
                 del memory.standing[1 : 1 + (len(memory.standing) > MAX_STANDING)]
             else:
                 sudden.is_long &= short <= 1
-        was_above, self._is_above = self._is_above, max(short, long) > begins_above
-        if memory.sudden is None and self._is_above and (was_above or begins_above != 1 or max(short, long) > SLIGHT):
+        self._above = (self._above + 1) * (max(short, long) > begins_above)
+        waits = self._step_windows if memory.standing or memory.slow.id else max(short, long) <= SLIGHT
+        if memory.sudden is None and self._above > waits * (begins_above == 1):
             memory.sudden = _Change(self._new_id(time), memory.recent.states, short <= begins_above)
         for number, change in enumerate(memory.standing if is_running else ()):
             is_back = max(scores_in(change.before)[place].tolist()) < CLEAR_RATIO
@@ -264,6 +262,7 @@ class MachineChanges:
             len(memory.standing),
             not memory.masked_windows,
             not memory.recovery_windows,
+            not self._above,
         )
 
     def _is_further(self, change: _Change, score: float, is_running: bool, leader: str) -> bool:
@@ -271,7 +270,7 @@ class MachineChanges:
         if score <= 1 or change.is_long or not is_running:
             return score > 1 and change.is_long
         change.bad_windows += 1
-        if change.bad_windows > self._settling_windows and leader not in change.leaders:
+        if change.bad_windows > 2 * self._step_windows and leader not in change.leaders:
             return score > FURTHER_FAULT * change.peak
         change.leaders.add(leader)
         change.peak = max(change.peak, score)
@@ -316,5 +315,5 @@ class MachineChanges:
             memory.masked_windows > 0,
             bool(memory.learned and memory.learned.long_rows and not memory.recovery_windows),
             memory.recent.states,
-            None if sudden and sudden.parts < UNLEARNED_PARTS else memory.recent.layer,
+            None if (sudden.parts < UNLEARNED_PARTS if sudden else self._above) else memory.recent.layer,
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from math import exp, inf, isfinite
-from statistics import median
 from typing import Final
 
 import numpy as np
@@ -14,7 +13,8 @@ from fog_learning.array_type import Array
 from fog_learning.sums.baseline.changes.recent import DAYS
 
 PARTS: Final = 7
-"""The distance is the median over so many parts of a day."""
+FAR_PARTS: Final = 4
+"""The distance is what the scores have reached in so many of a day's PARTS."""
 FIRST_LIMIT: Final = 1.0
 CLEAR_RATIO: Final = 0.5
 """The deadband: a score above 1 is unlike a baseline, and only one below this is like it."""
@@ -29,6 +29,12 @@ class _Course(Struct, array_like=True):
     log_sum: float = 0.0
     count: int = 0
     idle_parts: int = 0
+    far_windows: int = 0
+    """How many it has had while it was beyond the first limit."""
+
+    @property
+    def distance(self) -> float:
+        return sorted([0.0] * FAR_PARTS + self.means)[-FAR_PARTS]
 
 
 class SlowChange(Struct):
@@ -55,19 +61,23 @@ class SlowChange(Struct):
     def end_part(self, time: float, part_windows: int) -> None:
         for state, course in list(self.courses.items()):
             if 4 * course.count > part_windows:
-                self.courses[state] = _Course(
-                    [*course.means[1 - PARTS :], exp(min(230, course.log_sum / course.count))]
-                )
+                course.means = [*course.means[1 - PARTS :], exp(min(230, course.log_sum / course.count))]
+                far_windows = course.far_windows + course.count * (course.distance > FIRST_LIMIT)
+                self.courses[state] = _Course(course.means, far_windows=far_windows)
             elif course.idle_parts < DAYS * PARTS:
                 course.idle_parts += 1
             else:
                 del self.courses[state]
-        known = [each.means for each in self.courses.values() if each.means]
-        self.distance = max((median(means + [0.0] * (PARTS - len(means))) for means in known), default=0.0)
-        if max(map(len, known), default=0) > PARTS // 2:
+        if not (known := [each for each in self.courses.values() if each.means]):
+            return
+        self.distance = max(each.distance for each in known)
+        if any(len(each.means) >= FAR_PARTS for each in known):
             self.lows = [*(low for low in self.lows[-MAX_HISTORY:] if low[0] < self.distance), (self.distance, time)]
-        if known and max(map(max, known)) < CLEAR_RATIO:
+        # A rare state, such as starting, would take weeks to show that the machine is back.
+        main = max(known, key=lambda each: (each.far_windows, max(each.means)))
+        if self.limit > FIRST_LIMIT and max(main.means) < CLEAR_RATIO:
             self.id, self.limit = 0, FIRST_LIMIT
+            self.measure_anew()
 
     @property
     def is_due(self) -> bool:
