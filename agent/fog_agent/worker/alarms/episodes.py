@@ -168,7 +168,7 @@ class Episodes:
             if is_new := change not in by_change:
                 by_change[change] = self._add(at, kind)
                 by_change[change].move("confirm", change=change, reason=trend * (kind == "slow"))
-            shows = change == max(kinds) and not status.sudden and (finding.ratio or inf) > 1  # not while it rests
+            shows = change == max(kinds) and status.is_calm and (finding.ratio or inf) > 1  # not while it rests
             if is_new or (shows and by_change[change].phase != "ended"):
                 growth = self._grow(at, by_change[change], is_new, finding, span_s)
         return growth

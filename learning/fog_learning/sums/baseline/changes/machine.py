@@ -53,6 +53,11 @@ class Status(NamedTuple):
     """Where the recent baseline takes the window, if at all."""
 
     @property
+    def is_calm(self) -> bool:
+        """Whether no sudden change goes on, or may be about to begin."""
+        return not self.sudden and self.layer is not None
+
+    @property
     def alarms(self) -> int:
         return bool(self.sudden) + len(self.standing) + bool(self.slow)
 
