@@ -159,12 +159,12 @@ def _notes(replays: Sequence[SeriesReplay], signature: Signature) -> Iterator[st
     elif signature.baselines.machines and unlearned:
         yield f"not learned, and so judged by the fleet's baseline: {format_list(list(unlearned))}"
     if incomplete := sum(each.incomplete_rows for each in replays):
-        names = (
+        gaps = (
             printable(f"{each.series.group} {name} from {time}".lstrip())
             for each in replays
             for name, time in sorted(each.first_missing.items())
         )
         yield (
-            f"a value is missing in {incomplete} of the rows ({format_list([*names], 3)}), and each such row leaves a "
+            f"a value is missing in {incomplete} of the rows ({format_list([*gaps], 3)}), and each such row leaves a "
             "gap; where that lasts, a node raises an alarm that the machine is not watched"
         )

@@ -215,7 +215,7 @@ class SeriesReplay:
                 self._episodes.interrupt(steady.item(place) - steps.item(place))
             is_held = self._hold.follow(bool(status.sudden), steps.item(place))
             # Most answers of a long alarm only prolong it.
-            is_as_before = status is earlier and is_held == bool(status.sudden)
+            is_as_before = is_held == bool(status.sudden) and status is earlier
             if not (is_as_before and alarm and alarm.live.is_no_news(ratio, blamed[place]) and alarm.causes.skips()):
                 alarm, earlier = (
                     self._take(steady.item(place), batch, place, is_held, span_s + WATCH_HOLD_S, ends),

@@ -42,7 +42,7 @@ class Handovers:
 
     def take_due(self, now: float, node: Node, worker: WatchReport) -> tuple[Handover, ...]:
         """Return what to send and to ask for now. What fails is tried less and less often, and holds up no other."""
-        place, due, room = (self._model(worker), node.node), [], BATCH_BYTES
+        place, due, room = (self._model(worker), node.node), list[Handover](), BATCH_BYTES
         earlier, self._tries[place] = self._tries.get(place, {}), {}
         keys = self._fleet_state.credentials.keys
         for machine, digest, size, content in self._missing(node, worker):

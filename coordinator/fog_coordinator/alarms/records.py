@@ -220,7 +220,7 @@ class AlarmRecords:
 
     def latest(self, machine: str, model: str) -> Iterator[AlarmRecord]:
         """Yield a machine's few latest records, the newest first, and then the older ones that stand."""
-        records = self.by_machine.get(machine, ())[-JOINABLE_RECORDS:]
+        records = self.by_machine.get(machine, [])[-JOINABLE_RECORDS:]
         yield from (record for record in reversed(records) if record.model == model)
         changed = self._by_change.get((machine, model), {}).values()
         yield from (record for record in changed if record.ended_at is None and record.number < records[0].number)

@@ -57,7 +57,7 @@ class MachineMemories:
             self._columns, self._machines, self.handovers = columns, {}, {}
         if (machine := self._machines.pop(series, None)) is None:
             file = self._file(series)
-            changes = MachineChanges(self._decode(file and file.read()))
+            changes = MachineChanges(self._decode(file.read() if file else None))
             machine = _Machine(changes, file, saved_sudden=changes.status.sudden)
             if len(self._machines) >= MAX_SERIES:
                 self._drop(next(iter(self._machines)))

@@ -19,7 +19,8 @@ from fog_common.wire.data.baselines import LearnedMachine
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.alarms import ChangeId
 from fog_learning.array_type import Array
-from fog_learning.sums.baseline.changes.recent import RecentBaseline, States
+from fog_learning.models.baseline import Gaussian
+from fog_learning.sums.baseline.changes.recent import Block, RecentBaseline, States
 from fog_learning.sums.baseline.changes.slow import CLEAR_RATIO, PARTS, SlowChange
 from fog_learning.sums.baseline.outputs import scores_of
 
@@ -92,7 +93,8 @@ class Memory(Struct):
 
     def fits(self, quantities: int) -> bool:
         baselines = (self.recent.states, *(each.before for each in (*self.standing, self.sudden) if each))
-        parts = (*self.recent.blocks, *(state for each in baselines for state in (*each.short, *each.long)))
+        parts: list[Block | Gaussian] = [state for each in baselines for state in (*each.short, *each.long)]
+        parts += self.recent.blocks
         is_finite = isfinite(self.time + self.score) and self.slow.is_finite
         return is_finite and len(self.standing) <= MAX_STANDING and all(each.fits(quantities) for each in parts)
 
@@ -163,7 +165,7 @@ class MachineChanges:
         memory, first = self._memory, 0
         while first < len(times):
             part_end = ceil((memory.windows * PARTS // self._day + 1) * self._day / PARTS) if self._day else inf
-            end = min(len(times), first + part_end - memory.windows)
+            end = int(min(len(times), first + part_end - memory.windows))
             part = views[first:end].copy()
             part[:, :, 1] = np.fmin(part[:, :, 1] / self._threshold, 1e100)
             yield from self._follow_part(times[first:end], part, leaders[first:end], begins_above)
