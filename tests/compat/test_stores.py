@@ -43,6 +43,8 @@ REMOVED_FIELDS = {
     "journal/jobs.new_data_rules",
     "journal/jobs.legacy_rule_nodes[]",
     "journal/jobs.whole_energy",
+    # An acceptance of drift no longer lapses.
+    "journal/jobs.serving.drift_acceptances{}.version",
     # They described agents of earlier releases.
     "journal/jobs.serving.memory{}.has_old_agent",
     "journal/jobs.serving.rollout.tested_nodes{}.counts_copies",
