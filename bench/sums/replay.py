@@ -163,8 +163,8 @@ class Replay(TableFeed):
         self.service = AlarmService(self.setup, "m", PLAN, feeds, self._on_update, self.now)
         self.service.step(self.now)
 
-    def feed(self, table: pd.DataFrame) -> list[tuple[str, float, bool]]:
-        answers = super().feed(table)
+    def feed_rows(self, readings: Iterable[tuple[str, float, Any]]) -> list[tuple[str, float, bool]]:
+        answers = super().feed_rows(readings)
         self.service.step(self.now)
         return answers
 

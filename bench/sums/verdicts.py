@@ -12,6 +12,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -76,8 +77,9 @@ def replay_case(
     open_alarms = Counter(in_review=len(teaching.review), lasting=int(bool(teaching.lasting)))
     times, is_healthy = seconds(later), healthy_rows(later["fault"].to_numpy())
     answers, closed, has_operator = [], 0, rule in ("true", "wrong")
-    for _, shift in later.groupby((times - times[0]) // (SHIFT_S if has_operator else 100 * SHIFT_S)):
-        answers += replay.feed(shift)
+    rows = zip(later["machine"], times.tolist(), later[[*replay.model.signature.features]].to_numpy(float), strict=True)
+    for _, shift in groupby(rows, lambda row: (row[1] - times[0]) // (SHIFT_S if has_operator else 100 * SHIFT_S)):
+        answers += replay.feed_rows(shift)
         if not has_operator:
             continue
         is_well, alarms = is_healthy[np.searchsorted(times, replay.now)], replay.alarms

@@ -64,7 +64,7 @@ class _Hold:
     """A node's hold time. Its clock counts only the answers that it gets, so those that change nothing can be skipped."""
 
     def __init__(self) -> None:
-        self.is_changing = self._is_held = False
+        self.is_changing, self._is_held = True, False  # the first answers tell it the pace
         self._filter, self._time = ChangeFilter(WATCH_HOLD_S), 0.0
 
     def follow(self, is_bad: bool, step_s: float) -> bool:

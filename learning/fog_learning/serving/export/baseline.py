@@ -28,9 +28,11 @@ from fog_learning.core.arrays import Array
 from fog_learning.models.baseline import THRESHOLD_SCORE, FleetBaselines, Gaussian
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.inference.baseline_answers import baseline_outputs
-from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, regression_of
+from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, regression_of, scores_of
 
 _TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL": TensorProto.BOOL}
+SAME_STATE_SCORE: Final = 10.0
+"""A taught state that is nearer to a learned one gets its id. Split between the two, the recent days would be blunt."""
 
 
 def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
@@ -129,7 +131,14 @@ def _state_ids(model: FleetBaselines, gaussians: list[Gaussian]) -> Array:
     """A state keeps its id from one version to the next. The second and third of a cycle are its rest and its changes."""
     baselines = (model.fleet, *map(model.baseline_of, model.machines))
     resting = {state for each in baselines if len(each.states) > 2 for state in each.states[1:3]}
-    return np.array([(1.0 + crc32(each.mean)) * (-1 if each in resting else 1) for each in gaussians])
+    ids = {each: (1.0 + crc32(each.mean)) * (-1 if each in resting else 1) for each in gaussians}
+    for machine, baseline in zip(model.machines, baselines[1:], strict=True):
+        for taught in machine.taught:
+            known = [*filter(None, [baseline.long])] if taught.is_long else baseline.states[:2]
+            scores = [float(scores_of([state], arrays_of(taught.gaussian)[0])) for state in known]
+            if taught.gaussian in ids and min(scores, default=SAME_STATE_SCORE) < SAME_STATE_SCORE:
+                ids[taught.gaussian] = ids[known[int(np.argmin(scores))]]
+    return np.array([*ids.values()])
 
 
 def _tables(model: FleetBaselines, width: int) -> tuple[int, Array, list[Gaussian]]:
