@@ -95,6 +95,8 @@ class SeriesReplay:
         self._changes, self._hold = MachineChanges(), _Hold()
         self._changes.use(machine, signature.windows, signature.baselines.conditions)
         self._episodes = Episodes("log", MachineId("log"))
+        self._strongest: Finding | None = None
+        """Of the bad answers that wait for the hold time."""
         self._last_answer: tuple[float, float, int] | None = None
         """Its time in the log, its steady time and its run."""
         # What the report and the drawing need.
@@ -238,7 +240,9 @@ class SeriesReplay:
         )
         trend = trend_text(causes, status.doubled_in * self.has_timestamps) if status.slow else ""
         growth = self._episodes.on_status(at, status, finding, trend, span_s)
-        alarming = finding if is_held and finding.is_bad else None
+        strongest = max(finding, self._strongest or finding, key=lambda each: each.ratio or 0.0)
+        alarming = strongest if is_held and finding.is_bad else None
+        self._strongest = strongest if finding.is_bad and not is_held else None
         growth = self._episodes.on_answer(at, "anomaly", finding, alarming, not is_held, span_s) or growth
         self._episodes.drop_over(at)
         for live in self._episodes.unended():
