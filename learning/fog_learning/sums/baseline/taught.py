@@ -238,10 +238,12 @@ class _Cover:
                 self._add(base.states[0], covering(base.states, mode, threshold))
         if is_asked and len(rest := self._uncovered()):
             # One state for the edge of a level and for the step to it would have all levels on the way.
+            # So would one for the edges of several states. A lone window at an edge is not worth a state.
             is_edge = self._ratios(rest) < MAX_EDGE_SCORE
-            self.new += [
-                covering(base.states, part, threshold) for part in (rest[is_edge], rest[~is_edge]) if len(part)
-            ]
+            nearest = np.argmin([scores_of([state], rest) for state in (*states, *self.new)], 0)
+            edge = rest[is_edge & (nearest == np.bincount(nearest, is_edge).argmax())]
+            parts = (edge[:0] if self.new and len(edge) < 2 else edge, rest[~is_edge])
+            self.new += [covering(base.states, part, threshold) for part in parts if len(part)]
 
     def _ratios(self, features: Array) -> Array:
         return scores_of(self._states + self.new, features) / self._threshold
