@@ -30,7 +30,9 @@ def test_a_logs_replay_gives_the_alarms_of_a_live_node(tmp_path):
     table[WEEK:].to_parquet(file := tmp_path / "later.parquet", index=False)
     listed = LogReplay(node.model, [file], TableFormat()).report()["alarms"]
     live = [(each.kind, each.started_at, each.count) for each in node.alarms]
-    assert [(each["kind"], pd.Timestamp(each["start"][:19]).timestamp(), each["occurrences"]) for each in listed] == live
+    assert [
+        (each["kind"], pd.Timestamp(each["start"][:19]).timestamp(), each["occurrences"]) for each in listed
+    ] == live
     kinds = [kind for kind, _, _ in live]
     assert kinds[0] == kinds[-1] == "anomaly" and "slow" in kinds, live
 

@@ -281,6 +281,9 @@ def step_state(known: Gaussian, state: Gaussian, threshold: float) -> Gaussian:
 def covering(states: Sequence[Gaussian], features: Array, threshold: float = 1.0) -> Gaussian:
     """Return a state in which these windows are normal."""
     known = _resembled(states, typical := np.median(features, 0))
+    if len(features) < MIN_UNASKED_WINDOWS and scores_of([known], features).max() < MARGIN * threshold:
+        # A state around a few windows just outside would reach twice as far. One halfway there has them too.
+        return _widened(known, (features + arrays_of(known)[0]) / 2, threshold, QUANTILE)
     noise = np.nan_to_num(np.split(typical, 2)[1] ** 2 - np.split(arrays_of(known)[0], 2)[1] ** 2).clip(0)
     return _widened(known, features, threshold, QUANTILE, _slack(noise))
 
