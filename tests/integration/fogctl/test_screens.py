@@ -30,6 +30,7 @@ from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset, RecordingState
+from fog_common.wire.serving.alarms import AlarmReport, Episode, MachineId
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_spec_of
@@ -369,6 +370,12 @@ def alarms(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("alarms close 2 --fault clog", "alarms erase 2", "alarms forget c")
     terminal.run_commands("alarms silence a --for 2h", "alarms set b --threshold 2", request_delay_s=2.0)
     terminal.run_commands("alarms test", code=2)
+    now, trend = world.kernel.now, "heat has risen, and the distance has doubled in 6 days"
+    fields = {"model": "m", "version": 1, "machine": MachineId("pump", "a"), "started_at": now, "recurred_at": now}
+    slow = Episode(key="k", revision=1, kind="slow", change=7, peak=2.1, causes=("heat",), reason=trend, **fields)
+    node.send(AlarmReport("node-1", 1, episodes=(slow,)))
+    world.wait(3)
+    terminal.run_commands("alarms show 3", "alarms release 3")
 
 
 def watches(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -378,10 +385,11 @@ def watches(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("watch pump --name m --learn 5m", "alarms machines", request_delay_s=1.0)
     world.run_until(lambda: world.watch_status.state == "watching")
     world.run_pumps(20, a=FAST)
-    terminal.run_commands("alarms list", "alarms close 3 --normal")
-    world.run_until(lambda: world.alarm(3).effect == "learned")
+    number = world.alarms()[-1].number
+    terminal.run_commands("alarms list", f"alarms close {number} --normal")
+    world.run_until(lambda: world.alarm(number).effect == "learned")
     world.run_pumps(20)
-    terminal.run_commands("alarms reopen 3", "alarms relearn a", "watch", "watch pump --stop")
+    terminal.run_commands(f"alarms reopen {number}", "alarms relearn a", "watch", "watch pump --stop")
 
 
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
