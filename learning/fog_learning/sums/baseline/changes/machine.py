@@ -68,6 +68,7 @@ class _Change(Struct, array_like=True):
     before: States
     is_long: bool
     """Whether only the long window has seen it."""
+    is_saved: bool = False
     leaders: set[str] = set()
     peak: float = 0.0
     bad_windows: int = 0
@@ -242,8 +243,10 @@ class MachineChanges:
                 memory.sudden = None
                 memory.standing.append(sudden)
                 del memory.standing[1 : 1 + (len(memory.standing) > MAX_STANDING)]
-            else:
-                sudden.is_long &= short <= 1
+            elif short > 1 and (sudden.is_long or not sudden.is_saved):
+                # After a kill during a rest, the long window alone would begin it anew, and the next run be another fault.
+                sudden.is_long, sudden.is_saved = False, True
+                self.revision += self._has_long_window
         self._above = (self._above + 1) * (max(short, long) > begins_above)
         waits = self._step_windows if memory.standing or memory.slow.id else max(short, long) <= SLIGHT
         if memory.sudden is None and self._above > waits * (begins_above == 1):
