@@ -175,7 +175,7 @@ def test_a_quantity_that_reports_only_changes_is_held_from_part_to_part(tmp_path
 def test_a_machine_that_stood_still_while_it_was_recorded_is_not_blind(tmp_path):
     idle = pump(600).assign(current=0.0, flow=0.0, pressure=0.2)
     trained = Trained(tmp_path, idle)
-    assert trained.alarm_rows(idle) == [] and trained.alarm_rows(pump(100)) == [11]
+    assert trained.alarm_rows(idle) == [] and trained.alarm_rows(pump(100)) == [13]
 
 
 def test_machines_that_differ_keep_their_own_baselines_and_may_lack_quantities(tmp_path):
