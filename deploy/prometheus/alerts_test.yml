@@ -480,6 +480,7 @@ tests:
             exp_annotations:
               summary: 'pump has slowly moved away from what was learned.'
               description: '`fogctl alarms` shows the trend.'
+      - {eval_time: 12m, alertname: FogMachineSlowChange, exp_alerts: []}
 
   - name: an alarm alerts only once its silence has ended
     interval: 1m

@@ -22,7 +22,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.data.series.timeline import HOUR_S, format_time
 from fog_learning.serving.inference.baseline_answers import MIN_CAUSE_SHARE, baseline_answers
-from fog_learning.serving.inference.judged_answers import judge_answer, trend_text, views_of_scores
+from fog_learning.serving.inference.judged_answers import judge_answer, trend_text, views_of, views_of_scores
 from fog_learning.sums.baseline.changes.machine import MachineChanges, Status
 from fog_learning.sums.baseline.outputs import LongWindow
 from foglearn.log_replay.stored_log import StoredLog, StoredSeries
@@ -177,7 +177,7 @@ class SeriesReplay:
 
     def _follow(self, ends: GroupRows, outputs: Outputs) -> Batch:
         """Judge the windows as a node does, and keep what the report and the drawing need of them."""
-        views = outputs[VIEWS_OUTPUT] if VIEWS_OUTPUT in outputs else views_of_scores(outputs[SCORE_OUTPUT])
+        views = views_of(outputs[VIEWS_OUTPUT]) if VIEWS_OUTPUT in outputs else views_of_scores(outputs[SCORE_OUTPUT])
         columns = outputs[CAUSE_COLUMNS_OUTPUT].clip(0, len(self.is_needed) - 1)
         names = np.array(self._signature.features, object)
         statuses, ratios = zip(*self._changes.follow(ends.times, views, names[columns[:, 0]].tolist()), strict=True)

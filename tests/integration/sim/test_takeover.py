@@ -322,7 +322,8 @@ def test_what_stands_stays_one_alarm_through_restarts_and_takeovers_and_so_does_
         assert run(5.0, 40) == [(1, True)] and world.states() == {"a": "alarm"}
         assert (world.holders()["a"] == holder) == (fault != "power_loss")
     assert run(90.0, 6) == [(1, True), (1, True)] and run(5.0, 30) == [(1, True), (1, False)] and said == {True}
-    assert [title for title in world.told if title.endswith("/a")] == [f"Alarm {n}: {world.site}/a" for n in (1, 2)]
+    titles = [f"Alarm {each.number}: {world.site}/a" for each in of_machines(world)]
+    assert [title for title in world.told if title.endswith("/a")] == titles
 
     world.request("alarms.release", alarms=[1])
     assert run(5.0, 30) == [(1, False)] * 2

@@ -17,7 +17,7 @@ from fog_common.wire.data.baselines import MACHINE_OUTPUT, VIEWS_OUTPUT, Baselin
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.baseline_answers import cause_text
-from fog_learning.serving.inference.judged_answers import judge_answer, views_of_scores
+from fog_learning.serving.inference.judged_answers import judge_answer, views_of, views_of_scores
 from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.sums.baseline.changes.machine import MachineChanges
 from fog_learning.sums.baseline.changes.slow import CLEAR_RATIO
@@ -44,7 +44,7 @@ SURE_RATIO: Final = 4.0
 def judgements_of(outputs: InferTensors) -> Sequence[Judgement | None]:
     """Return one for each row that a `baseline` of readings has answered."""
     arrays = {each.name: tensor_array(each) for each in outputs}
-    views = arrays[VIEWS_OUTPUT] if VIEWS_OUTPUT in arrays else views_of_scores(arrays[SCORE_OUTPUT])
+    views = views_of(arrays[VIEWS_OUTPUT]) if VIEWS_OUTPUT in arrays else views_of_scores(arrays[SCORE_OUTPUT])
     return [*map(Judgement, views, arrays[MACHINE_OUTPUT].tolist())]
 
 

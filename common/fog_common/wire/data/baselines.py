@@ -25,8 +25,10 @@ IS_LONG_OUTPUT: Final = "is_long_window"
 VIEWS_OUTPUT: Final = "views"
 """For the short and the long window: the id of the state that it resembles, its score, and its features.
 
-A feature that the state does not watch is NaN. The id is negative if the machine only rests or changes in that state.
+The id is negative if the machine only rests or changes in that state.
 """
+UNWATCHED: Final = -1e99
+"""Stands there for a feature that is unknown or not watched, since a model's outputs must be finite."""
 
 UNLEARNED: Final = "/"
 """A name that no machine has. The empty one is that of a table's only machine."""

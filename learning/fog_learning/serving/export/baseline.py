@@ -20,6 +20,7 @@ from fog_common.wire.data.baselines import (
     IS_LONG_OUTPUT,
     MACHINE_INPUT,
     MACHINE_OUTPUT,
+    UNWATCHED,
     VIEWS_OUTPUT,
 )
 from fog_common.wire.data.conventions import TableConventions
@@ -102,8 +103,12 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
         "GatherElements", candidates, add("Pad", add("Unsqueeze", resembled, [1]), [0, 0, 0, 1], states), axis=1
     )
     view_scores = add("Concat", *(add("Reshape", each, [-1, 1, 1]) for each in (short_score, long_score)), axis=1)
-    unwatched = add("Gather", np.where(whitenings.any(2), 0.0, np.nan), viewed)
+    unwatched = add(
+        "Gather", np.tile(np.where(whitenings.reshape(-1, 2, quantities, width).any((1, 3)), 0.0, np.nan), 2), viewed
+    )
     view_features = add("Add", add("Concat", short, long, axis=1), unwatched)
+    is_known = add("Equal", view_features, view_features)
+    view_features = add("Where", is_known, add("Clip", view_features, -MAX_OFFSET, MAX_OFFSET), UNWATCHED)
     ids = add("Gather", _state_ids(model, gaussians)[:, None], viewed)
     add("Concat", ids, view_scores, view_features, axis=2, name=VIEWS_OUTPUT)
 

@@ -262,15 +262,14 @@ def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
             single_results = session.run(batch | {spec.name: batch[spec.name][row_slice] for spec in session.inputs})
             other_results = session.run(other_batch)
             for batch_output, alone, other_output in zip(batch_results, single_results, other_results, strict=True):
-                in_batch, is_text = batch_output[row_slice], batch_output.dtype == object
-                is_same = np.array_equal(in_batch, other_output[row_slice], equal_nan=not is_text)
-                if alone.shape != in_batch.shape or not is_same:
+                in_batch = batch_output[row_slice]
+                if alone.shape != in_batch.shape or not np.array_equal(in_batch, other_output[row_slice]):
                     return False
-                if is_text:
+                if batch_output.dtype == object:
                     is_same_alone = np.array_equal(in_batch, alone)
                 else:
-                    tolerance = 1e-3 * float(np.fmax.reduce(np.abs(batch_output), None, initial=0))
-                    is_same_alone = np.allclose(in_batch, alone, rtol=0, atol=tolerance, equal_nan=True)
+                    tolerance = 1e-3 * float(np.abs(batch_output).max(initial=0))
+                    is_same_alone = np.allclose(in_batch, alone, rtol=0, atol=tolerance)
                 if not is_same_alone:
                     return False
     except ConfigError:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.wire.data.baselines import UNWATCHED
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import duration_words
 from fog_learning.array_type import Array
@@ -14,6 +15,11 @@ from fog_learning.serving.inference.baseline_answers import MAX_CAUSES, causes_o
 from fog_learning.sums.baseline.changes.machine import Status
 from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.outputs import MAX_OFFSET, arrays_of, regression_of, scores_of
+
+
+def views_of(output: Array) -> Array:
+    """Return the graph's views with NaN for what is not watched."""
+    return np.where(output == UNWATCHED, np.nan, output)
 
 
 def views_of_scores(scores: Array) -> Array:
